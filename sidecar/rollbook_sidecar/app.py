@@ -142,7 +142,8 @@ class Sidecar:
             self.open_configs()
         async with contextlib.AsyncExitStack() as stack:
             if settings.nacos_port:
-                # The startup probe passes only afterward, so the relay is ready before the application.
+                # Open these ports before the startup probe can pass, so that the relay is listening by the
+                # time the application starts.
                 await self._open_nacos_ports(stack)
             xds_bootstrap = await self._open_xds_port(stack) if settings.xds_port else ""
             self.lookup_port = await self._open_lookup_port(stack, xds_bootstrap)
@@ -239,8 +240,8 @@ class Sidecar:
         server = await listeners.serve_hooks(
             hook_api,
             host=settings.hooks_address,
-            # A pod from an older webhook has a drain guard on the same port. Its sidecar can still restart
-            # with this version if the image tag has moved.
+            # Older webhooks injected a drain guard container that listens on the same port. If the image tag
+            # has been updated, the sidecar in such a pod can restart with this version.
             is_shared=settings.nacos_client,
             port=settings.hooks_port,
             allowed_hosts=settings.allowed_hosts,

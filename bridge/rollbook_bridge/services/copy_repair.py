@@ -139,10 +139,11 @@ class Publication:
         return {key: i for key, i in wanted.items() if key not in self._rejected}
 
     def omit_contested(self, wanted: Copies, sources: Iterable[Instance], now: float) -> Copies:
-        """Leave out the copies that are repeatedly displaced by an instance at their own address.
+        """Omit the copies that keep being displaced by a native instance at the same address.
 
-        A side that drops the marks lists a copy as a native instance, so the copy would be withdrawn and
-        published again forever. It gets another chance after its source has been out of service.
+        If a side strips the bridge's metadata marks, a copy comes back looking like a native instance. The
+        bridge would then withdraw and republish that copy forever. An omitted copy is tried again after its
+        source instance has gone out of service and returned.
         """
         # A withdrawal that fails and is retried counts only once.
         counted, self._withdrawn = self._withdrawn, self.copies.keys() - wanted.keys()
@@ -168,7 +169,7 @@ class Publication:
             yield key, name_reason(problem), detail
         for key in self._hidden:
             yield key, "hidden", _HIDDEN
-        # Until one repair has failed, the list may just be outdated.
+        # Report a copy as overridden only after a repair has failed, because the list may simply be stale.
         suspects = self._drift.overridden if self._drift else ()
         overridden = [key for key in suspects if self._count_repairs(key) > 1]
         for key in overridden:

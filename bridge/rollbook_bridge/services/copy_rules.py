@@ -116,11 +116,11 @@ class RemoteList:
     def select_exports(self, local: Sequence[Instance], *, name: str) -> Copies:
         """Return the copies that the remote side should list.
 
-        Unhealthy instances are left out. They would count toward the service's protection threshold, and a
-        side that reaches it sends traffic to all instances. With saved settings, even a threshold of 0 is
-        reached when no instance is healthy.
+        Unhealthy instances are omitted. They would count toward the service's protection threshold, and a
+        side that reaches the threshold sends traffic to all instances. If the service has saved settings,
+        even a threshold of 0 is reached when no instance is healthy.
 
-        Disabled instances are left out too. Any edit in Nacos saves ``enabled`` for the address, and that
+        Disabled instances are omitted too. Any edit in Nacos saves ``enabled`` for the address, and the saved
         value takes precedence over the registered one, so a disabled copy could still receive traffic.
         """
         sources = (i for i in local if is_exportable(i))

@@ -119,7 +119,8 @@ class ServiceSync:
         key, listed = service.key, {i.key: i for i in service.remote.instances}
         reasons = {i.key: "it has no port" for i in listed.values() if i.port == NO_PORT}
         remote_key = key._replace(namespace=self._settings.namespace_map[key.namespace])
-        # Subscribers never receive offline instances. The bridge works without access to the full list.
+        # Subscriptions omit offline instances, so fetch the full list. Ignore errors, because the bridge does
+        # not otherwise need access to that list.
         with contextlib.suppress(Problem):
             for instance in map(decode_instance, await list_all_instances(self._server.api, remote_key)):
                 if not instance.enabled and instance.key not in listed and is_native(instance):

@@ -48,7 +48,11 @@ async def show_cluster(api: ApiClient, output: str) -> None:
 
 
 def _find_replicas_out_of_service(statuses: Mapping[int, ClusterView], first: ClusterView) -> dict[int, str]:
-    """Return the state of each replica that is not serving, using ``first`` for any that did not respond."""
+    """Return the state of each replica that is not serving.
+
+    For a replica that did not respond, the state is taken from ``first``, the view of the replica that the
+    command connected to.
+    """
     states = {n: _format_replica_state(status) for n, status in statuses.items() if not status.ready}
     # After a scale-down, a replica still lists the removed peers, which had the highest ordinals.
     configured = sorted([first.ordinal, *(peer.ordinal for peer in first.members)])[: first.replicas]

@@ -35,7 +35,10 @@ def format_text_diff(old: bytes, new: bytes, *, old_name: str, new_name: str) ->
 
 
 def format_diff(diff: str) -> str:
-    """Mention a change of line endings. On a terminal, add color and show only the other changes."""
+    """Format a diff, and print a note if the line endings have changed.
+
+    On a terminal, the result is colored and omits the lines that differ only in their line endings.
+    """
     readable = _ignore_line_ends(diff)
     if not sys.stdout.isatty():
         return diff
@@ -46,7 +49,10 @@ def format_diff(diff: str) -> str:
 
 
 def _ignore_line_ends(diff: str) -> str:
-    """Compare again if all line endings differ, in which case the diff contains both sides in full."""
+    """Recompute a diff without line ending changes, if one side uses CRLF and the other uses LF.
+
+    In that case every line differs, so both sides can be reconstructed from the diff itself.
+    """
     lines = io.BytesIO(diff.encode().replace(b"\n\\ No newline at end of file\n", b"\n")).readlines()
     if not diff or not lines[2].startswith(b"@@ -1,") or diff.count("\n@@") > 1:
         return diff

@@ -261,7 +261,7 @@ def _open_archive(source: Path, scope: dict[str, str], stack: contextlib.ExitSta
 
 
 async def _plan_namespaces(api: ApiClient, dump: SqlDump) -> dict[str, Callable[[], Awaitable[object]]]:
-    """Print and return the requests that create the missing namespaces. Existing titles are kept."""
+    """Print the missing namespaces, and return the requests that create them. Existing titles are kept."""
     if not dump.namespaces:
         return {}
     listed = (await api.fetch_json("/namespaces", Namespaces, scoped=False)).namespaces

@@ -167,7 +167,8 @@ async def _run_and_print(release: RolloutRelease, options: RolloutOptions, *, ou
     data_id = release.data_id
     result: dict[str, Any] = {"data_id": data_id, "status": "failed", "version": None, "failure": None}
     steps: list[dict[str, Any]] = []
-    # The stop command has no effect until the release exists, so all output is held back until then.
+    # Hold back all output until the gray release exists, because the stop command that it suggests would have
+    # no effect before then.
     held_back = [f"To stop this rollout from anywhere, run `{release.stop_command}`"]
 
     def report(kind: Report, message: str) -> None:

@@ -71,7 +71,8 @@ class RolloutRelease:
     ) -> None:
         self._api, self._path, self._options = api, config_url_path(data_id), options
         self.data_id, self.text, self.etag = data_id, text, etag
-        # A registry that accepts an expired token does not check tokens, so the expiry does not matter.
+        # If the token has already expired, the registry can accept it only by not checking tokens at all, so
+        # ignore the expiry.
         self._login_expires = api.token_expires if api.token_expires > time.time() else math.inf
         self._note = {"note": note} if note else {}
         self.stop_command = format_stop_command(make_key(api, data_id), BETA)
@@ -162,7 +163,8 @@ class RolloutRelease:
         self._check_not_replaced(found)
         if self.beta is not None:
             beta = await self._fetch_beta()
-            if beta is None:  # A publish between the two requests also ends the release.
+            # The release also ends if someone published a version after the previous request.
+            if beta is None:
                 self._check_not_replaced(await self._send("GET", "/clients", ConfigClients))
             if beta is None or beta.version.version != self.beta.version.version:
                 raise self._abandon(beta)

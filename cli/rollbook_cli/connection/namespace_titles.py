@@ -1,9 +1,9 @@
 """Shows the titles of Rollbook namespaces, and finds namespaces by title.
 
 Nacos generates UUIDs as namespace IDs, so people know those namespaces only by their titles. Even so, a
-``--namespace`` that is a valid ID is never treated as a title. Namespaces exist implicitly, so adding a title
-would otherwise redirect the writes of a script that uses the same word as an ID. If no namespace has
-that ID yet, the command stops and names the namespace with that title.
+``--namespace`` value that is a valid ID is never resolved as a title. Otherwise, giving a namespace a title
+would redirect the writes of any script that uses the same word as an ID. If the value matches a title and no
+namespace has that ID yet, the command fails and suggests the right ID.
 """
 
 from __future__ import annotations

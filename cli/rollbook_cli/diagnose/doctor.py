@@ -557,7 +557,8 @@ class _Server:
         try:
             report = await self._api.fetch_json("/config-mismatches", ConfigMismatches, scoped=False)
         except click.ClickException as error:
-            # The route requires an administrator and configurations, and older registries do not have it.
+            # These errors are expected if the user is not an administrator, configurations are disabled, or
+            # the registry is too old to have the route.
             expected = {"unauthenticated", "forbidden", "not_supported", "not_found"}
             if not (isinstance(error, RefusedError) and error.code in expected):
                 yield Finding("warning", subject, f"could not be checked: {error.message}")
@@ -619,7 +620,7 @@ class _Server:
                     await client.wait_connected()
             except TimeoutError:
                 cause, step = causes[-1]
-                # A request for credentials shows that the port is correct.
+                # If the registry asked for credentials, the port is correct, so advise only logging in.
                 return Finding("error", subject, cause, f"{LOG_IN}." if step == LOG_IN else advice)
         return Finding("ok", subject, "connected successfully")
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:
-    """Yield only warnings, because the registry cannot recognize every affected client."""
+    """Yield a warning for each problem. There is no "ok" finding, because some problems are undetectable."""
     for problem in report.connection_problems:
         yield "warning", f"pod {problem.pod}", problem.describe(), problem.advice
     for others in report.other_servers:

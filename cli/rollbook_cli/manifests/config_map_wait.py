@@ -130,13 +130,14 @@ class _Wait:
         )
 
     async def fetch_evidence(self, api: ApiClient) -> str:
-        """Return what the latest rollout has verified, which the operator stores as the version's note."""
+        """Return the evidence from the latest rollout, which the operator stores in the version's note."""
         if ROLLOUT_STEPS not in self._annotations:
             return ""
         latest = max(self.configs, key=lambda config: config.changed_at)
         path, scope = config_url_path(latest.data_id), {"namespace": latest.namespace, "group": latest.group}
         history = await api.fetch_json(f"{path}/history", ConfigHistory, query=scope)
-        # A change to the type or the tags is published as a separate version after the promotion.
+        # The note may be on an earlier version with the same content, because a change to the type or the
+        # tags is published separately after the promotion.
         versions = itertools.takewhile(lambda version: version.md5 == latest.md5, history.versions)
         return next((version.note for version in versions if version.note), "nothing was verified")
 

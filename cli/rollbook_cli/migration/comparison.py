@@ -222,7 +222,7 @@ class _Comparison:
     def _compare_offline_instance(
         self, key: ServiceKey, place: dict[str, Any], instance: NacosInstance
     ) -> None:
-        """Require an override, because the application would register in Rollbook as enabled."""
+        """Check that an offline instance has an override. Otherwise, it would register as enabled."""
         try:
             record = InstanceOverride(**place, instance=_format_key(instance), enabled=False)
         except ValueError:
@@ -233,10 +233,11 @@ class _Comparison:
         self._compare_record(record, key.namespace, "offline-instance", _name(key), address, advice=advice)
 
     def _compare_weights(self, key: ServiceKey, place: dict[str, Any], native: list[NacosInstance]) -> None:
-        """Report the weights that a move may reset.
+        """Report the weights that may be reset when the instances move to Rollbook.
 
-        Nacos does not reveal whether a weight was edited or registered. The manifests omit these overrides,
-        because they would prevent applications from changing their own weights.
+        Nacos does not reveal whether a weight was set by an administrator or by the application. The
+        manifests contain no overrides for weights, because an override would prevent the application from
+        changing its own weight.
         """
         by_weight: dict[float, list[str]] = {}
         for instance in native:

@@ -102,7 +102,7 @@ class ConfigComparison:
             self._report.note(*where, f"differs in {', '.join(fields)}, which clients do not receive")
 
     async def _find_cleared_attributes(self, remote: dict[str, str], info: ConfigInfo) -> list[str]:
-        """Return the attributes that only Rollbook has, although a bridge has copied the configuration."""
+        """Return the attributes that only Rollbook has set, if a bridge has copied the configuration."""
         fields = []
         if remote["type"].lower() in UNSET_CONFIG_TYPES and info.type not in UNSET_CONFIG_TYPES:
             fields.append("type")

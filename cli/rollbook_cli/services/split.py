@@ -81,10 +81,7 @@ async def split_traffic(
 
 
 async def _release_retained_split(api: ApiClient, path: str) -> None:
-    """Make callers drop a split that the registry has lost.
-
-    Callers would otherwise keep the split during the registry's initial sync.
-    """
+    """Make callers discard a split that they still apply although the registry has lost it."""
     try:
         # The precondition protects any settings that someone has written in the meantime.
         await api.send_json("DELETE", f"{path}/settings", type(None), headers=require_unchanged(None))

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 def find_intended_namespaces(name: str, titles: Mapping[str, str]) -> list[str]:
     """Return the IDs of the namespaces that have ``name`` as their title, unless ``name`` itself exists.
 
-    A namespace is created by its first write, so using the title would silently create a second one.
+    Writing to a namespace creates it, so using a title as an ID would silently create a second namespace.
 
     Args:
         titles: The title of every existing namespace by ID, or an empty string if it has none.

@@ -46,9 +46,10 @@ def is_documentation(name: str) -> bool:
 
 
 def move_into_group(files: list[SourceFile], group: str) -> list[SourceFile]:
-    """Put files that are sorted into folders, such as one for each service, into a single group.
+    """Move all files into ``group`` if their folders are not groups, as with one folder per service.
 
-    An export keeps its groups, and so does a directory whose top-level files already belong to ``group``.
+    The files are left unchanged if they come from an export, or if the directory already has top-level files
+    that belong to ``group``.
     """
     names = [file.name for file in files if not is_clutter(file.name)]
     has_groups = any(name.rpartition("/")[2] in METADATA_FILES for name in names) or any(

@@ -28,7 +28,7 @@ _PROPERTY_NAME: Final = re.compile(r"(?:[^=:\s\\]|\\.)*+")
 
 
 class Key(NamedTuple):
-    """A key. ``start`` and ``end`` enclose its last part, as written in the normalized content."""
+    """A key and its location. ``start`` and ``end`` delimit its last part in the normalized text."""
 
     name: str
     parent: str
@@ -42,7 +42,7 @@ def relax_name(name: str) -> str:
 
 
 def iter_keys(text: str, config_type: str) -> Iterator[Key]:
-    """Yield every key in the result of `normalize_content`, including keys that only contain other keys.
+    """Yield every key in ``text``, including parent keys. The text must come from `normalize_content`.
 
     Raises:
         ContentError: the syntax is invalid or a limit is exceeded.
@@ -57,7 +57,7 @@ def iter_keys(text: str, config_type: str) -> Iterator[Key]:
 
 
 def list_settings(content: bytes, config_type: str) -> dict[str, tuple[str, str]]:
-    """Map the relaxed name of each key that has a value to its name and to its last part, as written."""
+    """Return the keys that have a value, as a map from relaxed name to (full name, last part as written)."""
     text = normalize_content(content.decode(), config_type)
     keys = list(iter_keys(text, config_type))
     parents = {key.parent for key in keys}

@@ -25,7 +25,7 @@ def merge_texts(base: bytes, draft: bytes, published: bytes) -> bytes:
 
     Unlike in Git, edits of neighboring lines do not conflict, because those are usually separate settings.
     """
-    # The added line ending keeps a last line that lacks one from being joined to a line from the other side.
+    # Append a newline, so that an unterminated last line is not joined to a line from the other side.
     base, draft, published = base + b"\n", draft + b"\n", published + b"\n"
     lines = io.BytesIO(base).readlines()
     edits = sorted(_list_edits(base, draft, is_draft=True) + _list_edits(base, published, is_draft=False))
@@ -54,7 +54,7 @@ def _list_edits(base: bytes, changed: bytes, *, is_draft: bool) -> list[_Edit]:
 
 
 def _group_overlapping(edits: list[_Edit]) -> list[tuple[list[_Edit], int]]:
-    """Group sorted edits that change the same lines or insert at the same place. Return each group's end."""
+    """Group sorted edits that overlap or insert at the same place. Return each group with its end line."""
     groups: list[tuple[list[_Edit], int]] = []
     for edit in edits:
         group, end = groups[-1] if groups else ([], -1)

@@ -27,7 +27,7 @@ MAX_MESSAGE_BYTES: Final = 10 * 1024 * 1024
 """The maximum message size, which is the same as in Nacos."""
 
 MAX_CANCELLED_CALLS: Final = 2 * MAX_STREAMS
-"""How far cancellations may outnumber completed calls before the connection is closed.
+"""The connection is closed if cancellations outnumber completed calls by more than this.
 
 The limit exceeds ``MAX_STREAMS`` because a legitimate client cancels all its calls when the server stalls.
 """
@@ -411,4 +411,4 @@ def _encode_error_trailers(status: GrpcStatus, text: str) -> bytes:
 
 
 def _ignore_output() -> None:
-    """Replaces the output callback after the connection is lost, which breaks a reference cycle."""
+    """Do nothing. This replaces the output callback of a lost connection, to break a reference cycle."""

@@ -55,7 +55,7 @@ class HeaderDecoder:
     __slots__ = ("_capacity", "_table", "_table_bytes")
 
     def __init__(self) -> None:
-        # The static and the dynamic table form one list in reverse order, so index n is at position -n.
+        # The static and dynamic tables are stored in one reversed list, so HPACK index n is at position -n.
         self._table = _STATIC_TABLE.copy()
         self._table_bytes = 0
         self._capacity = MAX_TABLE_BYTES
@@ -84,7 +84,8 @@ class HeaderDecoder:
                 total += size
         except (IndexError, hpack.HPACKError):
             raise InvalidHeadersError("the header block is malformed") from None
-        # References share the table's strings, so even an oversized list has used little memory so far.
+        # Checking the size afterward is safe, because indexed headers share the table's strings and use
+        # little memory.
         if total > MAX_HEADER_BYTES:
             raise InvalidHeadersError(f"the headers must be at most {MAX_HEADER_BYTES} bytes")
         return headers
@@ -137,7 +138,7 @@ def _read_string(block: bytes, position: int) -> tuple[bytes, int]:
 
 @bounded_cache(2048)
 def _decode_string(encoded: bytes) -> bytes:
-    # The library decodes only whole headers, so present the string as the value of one.
+    # The library can decode only complete headers, so wrap the string in a header as its value.
     ((_, value),) = _LIBRARY.decode(b"\x01" + encoded, raw=True)
     return bytes(value)
 

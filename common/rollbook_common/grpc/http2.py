@@ -26,7 +26,7 @@ MAX_STREAMS: Final = 1000
 """Maximum number of concurrent streams that a client can open."""
 
 MAX_CONTROL_FRAMES: Final = 5000
-"""Maximum number of frames that a peer can send before either side completes a gRPC message.
+"""Maximum number of frames that a peer can send in a row without either side completing a gRPC message.
 
 A legitimate client sends up to 2,600 such frames while it receives a 10 MiB message.
 """
@@ -78,8 +78,9 @@ class Http2Stream:
     """The flow control state of a stream.
 
     Attributes:
-        send_credit: The peer's window updates minus the bytes sent. Adding the peer's initial window gives
-            the stream's window, so a change of that setting does not have to visit every stream.
+        send_credit: The sum of the peer's window updates minus the bytes sent. The stream's send window is
+            this value plus the peer's initial window size, so a change to that setting does not require
+            updating every stream.
         receive_window: How many more bytes the peer can send.
         is_paused: Whether window updates are withheld, so the peer stops once ``receive_window`` is used up.
         peer_ended: Whether the peer has finished sending.
@@ -316,7 +317,8 @@ class Http2Connection(Generic[StreamT]):
         if self._peer_initial_window > _MAX_31_BITS:
             raise Http2Error("the initial window is too large", ErrorCode.FLOW_CONTROL_ERROR)
         if settings.get(_TABLE_SIZE, MAX_TABLE_BYTES) < MAX_TABLE_BYTES:
-            # This side never uses the table, but the next header block must still confirm a smaller size.
+            # The encoder never uses the dynamic table, but HPACK still requires the next header block to
+            # acknowledge the reduced size.
             self._header_prefix = DISABLE_TABLE
         self._windows_changed = True
         self._write_frame(_SETTINGS, _ACK, 0, b"")
@@ -358,7 +360,7 @@ class Http2Connection(Generic[StreamT]):
         self._write_frame(_HEADERS, _END_HEADERS | end_stream, stream.stream_id, block)
 
     def _write_data(self, stream: Http2Stream, data: bytes | memoryview, *, end_stream: bool = False) -> None:
-        """Send data, which must fit into `_find_send_window`."""
+        """Send a DATA frame. The caller must ensure that it fits the window from `_find_send_window`."""
         self._send_window -= len(data)
         stream.send_credit -= len(data)
         self._write_frame(_DATA, end_stream, stream.stream_id, data)

@@ -1,4 +1,4 @@
-"""The gRPC status codes. They are separate from the framing, so that using them does not load it."""
+"""The gRPC status codes, in their own module so that importing them does not load the framing code."""
 
 from __future__ import annotations
 

@@ -79,6 +79,6 @@ def encode_metadata(type_name: str, headers: Mapping[str, str] | None = None, cl
 
 
 def append_body(metadata: bytes, body: bytes) -> bytes:
-    """Complete an envelope by hand, because the library would copy the body three times."""
+    """Append the body to an encoded envelope. The protobuf library would copy the body three times."""
     value = _VALUE_TAG + encode_varint(len(body))
     return b"".join((metadata, _BODY_TAG, encode_varint(len(value) + len(body)), value, body))

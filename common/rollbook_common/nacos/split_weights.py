@@ -35,7 +35,10 @@ _DUBBO_MARKS: Final = {"weight": "rollbook.split.dubbo-weight", "dubbo.tag": "ro
 """The equivalent of `SPLIT_WEIGHT_KEY` for each derived metadata key. ``REGISTERED`` is empty if unset."""
 
 _COPIES_KEY: Final = "rollbook.split.copies"
-"""The number of an instance's entries in a list. Clients report no change if only duplicates differ."""
+"""Metadata key for the number of times that an instance is repeated in a list.
+
+Without it, Nacos clients would not notice an update that changes only the number of repetitions.
+"""
 
 _ALL_MARKS: Final = frozenset({SPLIT_WEIGHT_KEY, _COPIES_KEY, *_DUBBO_MARKS.values()})
 
@@ -159,10 +162,11 @@ class SplitWeights:
         return [i if i.port == NO_PORT else self._derive(i) for i in instances]
 
     def should_omit(self, instance: Instance) -> bool:
-        """Return whether to omit a subset at 0%, because callers such as Higress turn a weight of 0 into 1.
+        """Return whether to omit an instance because its subset receives 0% of the traffic.
 
-        Dubbo providers stay listed, so that tagged calls still reach them. Nothing is omitted if no other
-        instance can serve, because some clients ignore an empty list.
+        A weight of 0 is not enough, because callers such as Higress treat it as 1. Dubbo providers are kept,
+        so that tagged calls still reach them. Nothing is omitted if no other instance can serve, because some
+        clients ignore an empty list.
         """
         if instance.port == NO_PORT or is_dubbo_provider(instance.metadata):
             return False
@@ -199,7 +203,7 @@ class SplitWeights:
 
 
 def make_repeatable(derived: Instance, copies: int) -> Instance:
-    """Give an instance from `SplitWeights` a weight of 1, for a list that contains it ``copies`` times."""
+    """Prepare an instance from `SplitWeights` to be listed ``copies`` times, each with a weight of 1."""
     registered = derived.metadata[SPLIT_WEIGHT_KEY].partition(":")[0]
     metadata = derived.metadata | {SPLIT_WEIGHT_KEY: f"{registered}:1.0", _COPIES_KEY: str(copies)}
     if "weight" in metadata:  # Like Dubbo, Spring's weighted load balancer reads this key.

@@ -65,7 +65,7 @@ def read_validity_period(chain: bytes) -> ValidityPeriod:
 
 
 def find_ca_date_fault(context: ssl.SSLContext, now: float) -> str:
-    """Return a reason if none of the CAs that a client trusts is valid, and otherwise an empty string."""
+    """Return an error message if none of the context's CAs is valid at ``now``, or else an empty string."""
     cas = context.get_ca_certs()
     if not cas or len(cas) < context.cert_store_stats()["x509"]:
         return ""  # Python does not expose the dates of a trusted certificate that is not a CA.
@@ -167,8 +167,9 @@ class FileReloader(Generic[T]):
             invalid.
         on_failure: called once each time the files change to an invalid state. The previous value remains in
             use.
-        find_date_fault: returns why a value is not valid at a Unix time, or an empty string. Such a value is
-            held back until it becomes valid or the previous value expires.
+        find_date_fault: returns the reason that a value is not valid at a given Unix time, or an empty
+            string. A new value with such a fault is not used until it becomes valid or the previous value
+            expires.
     """
 
     def __init__(

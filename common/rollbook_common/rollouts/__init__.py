@@ -1,4 +1,5 @@
-"""The decisions of a staged rollout: which clients to select, and whether they cope with the new content.
+"""The logic of a staged rollout: which clients to select, and whether they work with the new content.
 
-``driver`` runs the steps, ``selection`` chooses their clients, and ``judge`` decides whether they pass.
+``driver`` runs the steps, ``selection`` chooses the clients for each step, and ``judge`` decides whether a
+step has passed.
 """

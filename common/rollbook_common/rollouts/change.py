@@ -60,7 +60,8 @@ def find_syntax_error(data_id: str, type_: str, content: bytes, previous: bytes,
     from rollbook_common.configs.syntax import check_syntax  # noqa: PLC0415  # most programs parse nothing
 
     findings = check_syntax(content.decode(), type_)
-    # Content that has never been valid, such as a template, must not be blocked forever.
+    # Ignore the error if the previous content was invalid too. Otherwise, content such as a template could
+    # never be rolled out.
     if not findings or (previous and check_syntax(previous.decode(), type_)):
         return ""
     if quote:

@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 POLL_INTERVAL: Final = 0.5
 
 CLIENTS_PER_SECOND: Final = 2000
-"""Slows down the polling of long client lists, to limit the load on the registry."""
+"""The maximum rate at which clients are listed. Long lists are polled less often to limit the load."""
 _CLIENTS_PER_REQUEST: Final = 100
-"""A request costs the registry about as much as this many listed clients."""
+"""The fixed cost of a request to the registry, expressed as an equivalent number of listed clients."""
 
 MAX_REPETITIONS: Final = 3
 
@@ -61,12 +61,12 @@ class Report(enum.Enum):
 
 
 class Release(Protocol):
-    """The gray releases of the configurations. ``is_fix`` is stored with each version that is written."""
+    """The gray releases of a rollout's configurations. ``is_fix`` is recorded in each version written."""
 
     is_fix: bool
 
     def has_starting_pod(self) -> bool:
-        """Return whether a pod that is not a client yet may be about to read the content."""
+        """Return whether a pod is still starting, and so may be about to read the content."""
 
     async def read_release(self) -> GrayVersion | None:
         """Return the release that an earlier attempt at this rollout left behind, if any."""
@@ -112,7 +112,11 @@ class RolloutDriver:
         return evidence
 
     async def _is_rollback(self) -> bool:
-        """Return whether to skip the steps. A rollback to suspect content skips them only in an outage."""
+        """Return whether the change is a rollback that can skip the steps.
+
+        If the earlier content was abandoned or is invalid, the steps are skipped only while most clients are
+        failing.
+        """
         if any(change.precedent is Precedent.NONE for change in self.changes):
             return False
         if all(change.precedent is Precedent.SERVED and not change.syntax_error for change in self.changes):
@@ -134,7 +138,8 @@ class RolloutDriver:
         options, beta = self.options, await self.release.read_release()
         percents = options.steps if beta is None else await self._resume(beta)
         await self._wait_for_clients()
-        # If a client had received the content, the lists might be empty because the content crashed it.
+        # Do not skip the steps once a client has received the content, because the lists may then be empty
+        # only because the content crashed it.
         may_skip = options.is_unattended and not options.evidence and not self.has_reached_clients
         if may_skip and not any(map(list_candidates, self._lists)):
             return UNUSED
@@ -142,7 +147,8 @@ class RolloutDriver:
             self.release.is_fix = _is_outage(self._lists)
         for percent in percents:
             await self._run_step(percent)
-        # Wait for pods that are still starting, or they would first try the content after its promotion.
+        # Wait for pods that are still starting. Otherwise, the content would be promoted before they had
+        # tested it.
         finished = self._now
         while self._awaits_pod(self._now - finished):
             await self._poll(self._choose_delay())
@@ -194,7 +200,8 @@ class RolloutDriver:
         clients = [client for found in lists for client in found.clients]
         known = {NEW_PODS, *(name for client in clients for name in (client.id, client.ip))}
         for number, (judge, found) in enumerate(zip(self._judges, lists, strict=True)):
-            # It is unknown which configuration a missing client was watching, so the first judge expects it.
+            # There is no record of which configuration a missing client was watching, so assign all missing
+            # clients to the first judge.
             missing = [] if number else [target for target in beta.targets if target not in known]
             judge.resume(beta.targets, missing, found, since, is_fix=is_fix)
 
@@ -217,7 +224,7 @@ class RolloutDriver:
         return remaining
 
     async def _start_over(self, reason: str) -> None:
-        """Withdraw the content so that it is delivered again, because some failures occur only on arrival."""
+        """Withdraw the content and start again, because some failures occur only on its first delivery."""
         self.report(Report.ROLLOUT, f"Repeating all steps: {reason}")
         await self.release.withdraw()
         self.__post_init__()
@@ -271,9 +278,9 @@ class RolloutDriver:
     async def _begin_step(self, percent: float) -> None:
         pairs = list(zip(self._judges, self._lists, strict=True))
         used = [(judge, found) for judge, found in pairs if list_candidates(found)]
-        # Each judge builds on the previous selection, so that the same pods receive all the configurations.
+        # Each judge extends the previous judge's selection, so that the same pods receive all configurations.
         targets = self._list_targets() + [NEW_PODS] * self.options.new_pods
-        for judge, found in used or pairs:  # A judge without clients raises an error.
+        for judge, found in used or pairs:  # If no configuration has clients, `select` raises an error.
             targets = judge.select(found, percent, targets)
         steps = [judge.begin_step(found, targets, percent, self._now) for judge, found in pairs]
         for step in steps:

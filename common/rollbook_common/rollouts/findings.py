@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass
 class Findings:
-    """The numbers of selected clients, by what a step knows about them.
+    """Counts of the selected clients, grouped by what a step was able to verify about them.
 
     Attributes:
         evidence: The clients that must stay healthy, by their kind of evidence.
-        unverified: The clients that were already in trouble and have not recovered.
+        unverified: The clients that were already failing and have not recovered.
     """
 
     evidence: dict[str, int]

@@ -53,14 +53,14 @@ RECONNECT_TIME: Final = 30.0
 """Seconds that clients may need to reconnect after a registry replica has stopped or started."""
 
 PATIENCE: Final = 10
-"""How many timeouts a step waits for a pod to start or recover, or for Rollbook's own components to return.
+"""The number of timeouts that a step waits for a pod to start or recover, or for Rollbook to recover.
 
 With the default timeout, this is ten minutes, which covers the five-minute maximum of the kubelet's restart
 backoff.
 """
 
 MAX_AWAITED_NEWCOMERS: Final = 3
-"""New pods beyond this number can fail a step but do not prolong it. Otherwise, a step could last forever."""
+"""A step waits for at most this many new pods, so it cannot last forever. Later pods can still fail it."""
 
 
 class RolloutError(Exception):
@@ -72,7 +72,7 @@ class RolloutError(Exception):
 
 
 class NothingToVerifyError(RolloutError):
-    """The rollout cannot use the clients or the registry, which is not the fault of the content."""
+    """The rollout cannot verify the content, because of a problem with the clients or the registry."""
 
 
 class UnobservedError(NothingToVerifyError):
@@ -131,10 +131,10 @@ class RolloutJudge:
         *,
         is_fix: bool,
     ) -> None:
-        """Take over targets that were selected at ``since``. Their failures are blamed on the content.
+        """Resume watching targets that were selected at ``since``, and blame later failures on the content.
 
-        The clients of the ``missing`` targets are not connected and must return. If ``is_fix`` is true,
-        clients may still be recovering.
+        The ``missing`` targets have no connected client, and the step waits for them to reconnect. If
+        ``is_fix`` is true, the clients may still be recovering from an earlier failure.
         """
         self.targets, self._is_fix = dict.fromkeys(targets), is_fix
         for target in missing:
@@ -152,7 +152,7 @@ class RolloutJudge:
                 watched.clients, watched.was_unhealthy = len(clients), False
 
     def select(self, found: ConfigClients, percent: float, selected: Iterable[str]) -> list[str]:
-        """Return ``selected``, extended to a share of the clients that includes a working one, if any."""
+        """Extend ``selected`` to ``percent`` of the clients, including at least one working client if any."""
         candidates = list_candidates(found)
         if not candidates:
             raise NothingToVerifyError(
@@ -181,7 +181,7 @@ class RolloutJudge:
         for watched in self.watched.values():
             watched.well_since, watched.waited, watched.is_optional = None, 0.0, False
             if self._is_fix and not watched.clients and not watched.must_recover:
-                # The application may have to restart to read the fix.
+                # Stop counting restarts, because the application may have to restart to read the fix.
                 watched.must_recover, watched.restarts = must_recover, None
         return Step(reached, count_share(len(list_candidates(found)), percent), set(targets))
 

@@ -24,7 +24,7 @@ MUCH_LARGER: Final = 1.5
 
 
 def list_candidates(found: ConfigClients) -> list[ListeningClient]:
-    """Return the clients that a rollout can select, starting with those that can verify the most.
+    """Return the clients that a rollout can select, starting with those that provide the best evidence.
 
     The clients of a tag release are left out, because they will not receive the promoted content.
     """

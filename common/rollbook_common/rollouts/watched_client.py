@@ -62,7 +62,7 @@ def _find_failure_age(clients: list[ListeningClient]) -> float:
 
 @dataclasses.dataclass
 class WatchedClient:
-    """What worked at the time ``since``, and what has been seen since then.
+    """A selected client's state at the time ``since``, and what has been observed since then.
 
     Attributes:
         clients: The number of connections that must confirm the content. If it is 0, the client was already
@@ -127,7 +127,11 @@ class WatchedClient:
         self.check_time = max((client.check_time for client in clients), default=0.0)
 
     def has_recovered(self, clients: list[ListeningClient], md5: str) -> bool:
-        """Require evidence of health, because an unhealthy client appears to work if its instance expires."""
+        """Return whether a client works with the new content.
+
+        A client that was unhealthy must report its health, because it would also appear to be working if its
+        unhealthy instance had merely expired.
+        """
         return any(is_working(c) and c.md5 == md5 and (c.health or not self.was_unhealthy) for c in clients)
 
     def has_restarted(self, clients: list[ListeningClient]) -> bool:

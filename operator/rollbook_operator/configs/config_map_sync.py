@@ -143,7 +143,7 @@ class ConfigPublisher:
         self._pacer = Pacer()
         self._attempts: dict[ResourceName, _Attempt] = {}
         self._served: dict[ResourceName, bytes] = {}
-        """The digest of each ConfigMap when the registry last served all of its content."""
+        """For each ConfigMap, its digest when the registry was last seen serving all of its content."""
         self._ended_sources: set[str] = set()
         """Sources whose ConfigMaps were seen being deleted, and are therefore exempt from the removal limit.
         """

@@ -51,7 +51,7 @@ _STOPPED: Final = "someone stopped the gray release, or restored a backup"
 
 
 class PodKnowledge(NamedTuple):
-    """``listed`` is set once the operator has reported the health of all pods, which the steps rely on."""
+    """What a rollout needs to know about pods. ``listed`` is set once all pods' health has been reported."""
 
     listed: asyncio.Event
     has_starting_pod: Callable[[str], bool]
@@ -139,8 +139,9 @@ class MapRollout:
         ).run()
 
     def has_starting_pod(self) -> bool:
-        # A chart's pods share its ConfigMap's Kubernetes namespace, which is the only indication of what a
-        # Nacos client will read.
+        # There is no way to tell which configurations a starting Nacos client will read. Assume that any pod
+        # in the ConfigMap's Kubernetes namespace may read them, because a chart installs both in one
+        # namespace.
         return self._pods.has_starting_pod(parse_source(self._source).namespace)
 
     async def read_release(self) -> GrayVersion | None:

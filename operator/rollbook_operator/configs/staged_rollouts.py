@@ -72,7 +72,10 @@ class StagedRollouts:
         return (change.previous or None) if change is not None else None
 
     async def can_skip(self, source: str, changes: Mapping[ConfigKey, StagedChange]) -> bool:
-        """Return whether all keys are new, valid, and unused, as when new pods wait for their first files."""
+        """Return whether no rollout is needed because all keys are new, valid, and unused.
+
+        This is the case, for example, when new pods are waiting for their first files.
+        """
         for key, change in changes.items():
             if change.previous or change.syntax_error or key in self._marked.get(source, ()):
                 return False

@@ -55,7 +55,7 @@ def create_exclusion_entries(
         switched_off = (
             pod_annotations.REGISTER in given
             and labels.get(pod_annotations.MANAGED_LABEL) == "true"
-            and not is_nacos_pod(pod)  # such a pod has the label even if it was never registered
+            and not is_nacos_pod(pod)  # Nacos pods have the label even if they were never registered
         )
         if message != REASON_DEBUG_COPY and not switched_off:
             return ()

@@ -29,7 +29,7 @@ def _read_cache_settings(container: Mapping[str, Any]) -> dict[str, str]:
 
 
 def create_cache_patch(spec: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the patch that sets each variable in the containers that lack that setting in their ``env``."""
+    """Return the patch that adds the cache variables to each container that does not already set them."""
     patch: list[dict[str, Any]] = []
     for index, container in enumerate(spec.get("containers") or []):
         variables = [] if "ttl" in _read_cache_settings(container) else [CACHE_VARIABLE]
@@ -41,7 +41,7 @@ def create_cache_patch(spec: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def has_short_cache(spec: Mapping[str, Any]) -> bool:
-    """Return whether a container configures the cache, and none lets it last longer than a second."""
+    """Return whether the pod configures the cache, and every such setting limits it to a second or less."""
     configured = list(filter(None, map(_read_cache_settings, spec.get("containers") or [])))
     return bool(configured) and all(
         each.get("enabled") == "false" or _SHORT_TTL.fullmatch(each.get("ttl", "")) for each in configured

@@ -431,7 +431,8 @@ class PodController:
             self._warn(uid, known, "InjectionWarning", warning)
 
     def _update_nacos_pod(self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState) -> None:
-        # If the operator does not register the pod, its gate waits for the application to register itself.
+        # If the operator does not register the pod, the gate must wait for the application to register
+        # itself. The reporter then takes over the gate from this controller.
         awaits_application = known.awaits_gate and desired.reason != "registered"
         is_reported = self._nacos_pods.update_pod(pod, awaits_gate=awaits_application)
         if is_reported and awaits_application:

@@ -111,7 +111,8 @@ class CertificateManager:
         fault = certificates.find_certificate_fault(bundle, name=self._name, now=self._now(), provided=True)
         now = self._now()
         if not fault and self.served is not None and now < certificates.certificate_expiry(self.served):
-            # This also raises for a damaged intermediate, which would corrupt the context that is in use.
+            # Parsing the chain also raises an error if an intermediate certificate is damaged. Loading such a
+            # chain would corrupt the TLS context that is in use.
             fault = read_validity_period(bundle.certificate).find_fault(now.timestamp())
         if fault:
             raise ValueError(

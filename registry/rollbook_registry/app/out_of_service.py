@@ -39,7 +39,7 @@ def read_position(parts: RegistryComponents) -> StorePosition | None:
 
 
 async def probe_store(parts: RegistryComponents, lag: StoreLag) -> None:
-    """Confirm with etcd that this replica is current, whenever it or a peer needs to know."""
+    """Query etcd to confirm that this replica is current, whenever `StoreLag` requests a probe."""
     while True:
         await asyncio.sleep(CHECK_INTERVAL)
         now = parts.registry.now()

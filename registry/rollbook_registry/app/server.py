@@ -123,7 +123,8 @@ class RegistryServer(RegistryComponents):
         )
         registry.metrics.snapshot_time.set_function(lambda: self.snapshots.saved_at or 0.0)
         registry.metrics.snapshot_size.set_function(lambda: self.snapshots.size)
-        # Several replicas would overwrite each other's copies, and they get the instances from their peers.
+        # Only a standalone registry uses the copy. Replicas would overwrite each other's copies, and they can
+        # load the instances from their peers instead.
         if settings.snapshot_secret and len(settings.peer_addresses) <= 1:
             from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy  # noqa: PLC0415  # optional feature
 
@@ -398,7 +399,10 @@ class RegistryServer(RegistryComponents):
     async def _relay_nacos_http(
         self, api: NacosHttpApi, relays: RelayServer, authenticator: Authenticator | None
     ) -> None:
-        """Serve only the Nacos API to relayed connections. The fast path does not know their identity."""
+        """Set up the HTTP application for relayed connections, which serves only the Nacos API.
+
+        It has no fast path, because the fast path cannot see the identity of a relayed pod.
+        """
         application = make_application(self.api, authenticator, self.availability)
         application.middlewares.insert(0, audit_requests)
         api.add_to_application(application)

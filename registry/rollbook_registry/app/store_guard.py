@@ -39,10 +39,11 @@ _REASONS: Final = (
 
 
 class StoreGuard:
-    """Compares the store with the evidence that `store_identity` describes, and keeps that evidence current.
+    """Checks the store against the saved installation ID, and keeps that ID up to date.
 
-    The backups are consulted only if the data directory has no evidence, and only until the store first
-    passes the check. A backup from another installation therefore cannot stop a working registry.
+    `store_identity` describes this *evidence*. The backups are consulted only if the data directory has no
+    evidence, and only until the store first passes the check. A backup from another installation therefore
+    cannot stop a working registry.
     """
 
     def __init__(self, parts: RegistryComponents) -> None:

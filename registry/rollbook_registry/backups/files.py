@@ -40,7 +40,7 @@ class _BackupLine(msgspec.Struct):
 
 
 class BackupContent(NamedTuple):
-    """What a backup contains. ``fault`` completes "the backup ...", and is empty if the backup is good."""
+    """A summary of a backup. ``fault`` is a phrase such as "is compressed", or empty for a good backup."""
 
     fault: str
     has_user_data: bool = False
@@ -67,7 +67,7 @@ def is_backup_name(name: str) -> bool:
 def list_backups(directory: Path, *, include_compressed: bool = False) -> list[BackupFile]:
     """Return the backups in a directory, oldest first. All other files are left alone.
 
-    Compressed backups are neither rotated nor restored, but they still reveal a loss of data.
+    Compressed backups are never rotated or restored, but they can be included to detect data loss.
     """
     backups = []
     for path in directory.iterdir() if directory.exists() else ():
@@ -82,7 +82,7 @@ def list_backups(directory: Path, *, include_compressed: bool = False) -> list[B
 
 
 def find_newest_good(backups: Sequence[BackupFile]) -> BackupFile | None:
-    """Return the backup that a restore reads, that the status reports, and that a store is compared with."""
+    """Return the newest valid backup. Restores, status reports, and store checks all use this one."""
     return next((backup for backup in reversed(backups) if not inspect_backup(backup.path).fault), None)
 
 
@@ -107,7 +107,7 @@ def open_backup(path: Path) -> IO[bytes]:
 
 
 def inspect_backup(path: Path) -> BackupContent:
-    """Check that a backup is complete, because copying the volume can truncate it. No key is needed."""
+    """Check that a backup is complete, as copying the volume can truncate it. Needs no encryption key."""
     if path.suffix in _COMPRESSED_SUFFIXES - {".gz"}:
         return BackupContent("is compressed", has_user_data=True)
     try:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 LOCK_FILE: Final = ".lock"
 UNNAMED_FILE: Final = ".next-backup"
-"""The next backup replaces this file if a killed backup has left it behind."""
+"""The temporary name of a backup in progress. If a killed process leaves it, the next run replaces it."""
 
 
 class BackupWriter(Protocol):
@@ -75,7 +75,8 @@ async def create_backup(exporter: BackupWriter, directory: Path, *, keep: int | 
                 f"{lost} of its records"
             )
         elif is_shrinking and len(backups) > excess + 1:
-            # Keep the oldest backup until the deletions stop, but never at the expense of the previous one.
+            # While the number of records is falling, keep the oldest backup and delete the next oldest
+            # instead, unless that is the most recent earlier backup.
             del backups[0]
         expired = backups[:excess]
         for backup in expired:

@@ -64,7 +64,7 @@ def make_configs_disabled_error() -> Problem:
 
 
 def _check_dubbo_quota(catalog: ConfigCatalog, settings: ConfigSettings) -> None:
-    """Keep half of each limit for other configurations, because any pod can claim to run Dubbo."""
+    """Limit Dubbo metadata to half of each storage limit, because any pod can claim to run Dubbo."""
     for used, limit, flag in (
         (catalog.dubbo_count, settings.max_configs, "--max-configs"),
         (catalog.dubbo_bytes, settings.max_config_bytes, "--max-config-bytes"),

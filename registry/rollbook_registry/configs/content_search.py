@@ -87,8 +87,8 @@ class ContentSearch:
         config_type = guess_format(config.key.config, self._center.catalog.find_type(config))
         if not term.may_match(config.content, config_type):
             return []
-        # A thread that works without a pause slows every system call of the event loop, which has to wait for
-        # the global interpreter lock. The many small files are therefore parsed in paced steps instead.
+        # Parse small files on the event loop, in paced steps. A worker thread that parsed them back to back
+        # would hold the GIL, and the event loop would have to wait for it after every system call.
         if len(config.content) <= MAX_SMALL_JOB_BYTES:
             return term.find_lines(config.content, config_type, MAX_LINES + 1)
         return await run_in_worker(term.find_lines, config.content, config_type, MAX_LINES + 1)

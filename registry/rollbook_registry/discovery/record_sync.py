@@ -50,8 +50,9 @@ class RecordSync:
     def start(self) -> None:
         """Start deleting stale overrides. Call this after the store has been opened."""
         self._is_started = True
-        # Leases and generated records do not show that the settings have survived, because they may come from
-        # a run that had already lost them. A store keeps its ID even after its last record is deleted.
+        # Only user data or an installation ID proves that the settings have survived. Leases and generated
+        # records do not, because they may come from a run that had already lost the settings. The ID covers a
+        # store whose records were all deleted on purpose.
         catalog, identity = self._registry.catalog, self._record_service.identity
         has_kept_data = identity.has_user_data or bool(identity.current.own_id)
         is_loaded = self._record_service.store_state is not StoreState.UNKNOWN
@@ -123,7 +124,8 @@ class RecordSync:
             return False
         if 0 < override.at < pod.created_at - CLOCK_LEEWAY:
             return True
-        # A failed operator leaves the report of a fenced pod behind, while another pod may use the address.
+        # Trust the report only while the operator is active. If the operator has failed, the report may still
+        # name a deleted pod even though a new pod, for which the override is meant, now has the address.
         return catalog.pods.pod_state(pod.uid) == "fenced" and not pod.report.silent
 
     async def _delete_stale_overrides(self) -> None:

@@ -28,10 +28,11 @@ POLL_INTERVAL: Final = 2.0
 
 @contextlib.asynccontextmanager
 async def use_saved_splits(registry: Registry) -> AsyncIterator[None]:
-    """Apply each split until its service's settings are written or deleted, or until the file omits it.
+    """Apply the saved splits if the registry has lost its settings.
 
-    The splits outlast the initial sync, because the operator may be down. They are not written to the store,
-    where they would make an empty store appear to have data.
+    A split applies until its service's settings are written or deleted, or until it is removed from the file.
+    It remains in effect after the initial sync, because the operator may be down. Splits are not written to
+    the store, because they would make an empty store appear to have data.
     """
     path, records = registry.settings.saved_splits_file, registry.catalog.durable_records
     if not path or not records.may_have_lost_settings or not (splits := await _read_splits(path)):

@@ -194,7 +194,7 @@ class Catalog:
             return None
         instances = group.listed_at(ref)
         if not instances and not ref.owner:
-            # The entry duplicates an instance of its pod, which takes precedence.
+            # The entry has no instance of its own, because it is hidden as a duplicate of its pod's instance.
             instances = [make_instance(e, alive=e.alive) for e in group.entries if e.lease == id_]
         if len(instances) > 1:
             # Several publishers without a pod share this endpoint, so prefer this lease's own instance.

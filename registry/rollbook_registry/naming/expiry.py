@@ -116,12 +116,13 @@ class ExpiryCommands:
         return self._http_silence_factor if lease.kind.is_http else 1.0
 
     def _count_excused_seconds(self, lease: Lease, now: float) -> float:
-        """Return for how much of its silence a client without a connection may have been turned away."""
+        """Return how many seconds of a disconnected client's silence fell within an overload."""
         if not self._overloads or lease.holder is not None:
             return 0.0
         since = min(map(lease.last_heartbeat_of, lease.entries.values()), default=now)
         if lease.kind is LeaseKind.CONNECTION:
-            # The grace period for reconnecting is added to the last heartbeat, and it must be paused too.
+            # ``last_heartbeat`` includes the reconnection grace period. Subtract it, so that overloads during
+            # that period are excused too.
             since -= self._timings.reconnection_grace
         return self._overloads.count_overloaded_seconds(since, now)
 

@@ -205,8 +205,8 @@ class QuotaChecks:
         more = max(0, override_size(wanted) - override_size(stored))
         listed = self._find_listed(ref)
         if used + more > limit and listed is not None and (stops_traffic(wanted) or stops_traffic(stored)):
-            # Nacos clients repeat an instance's metadata when they take it offline or bring it back. Callers
-            # see the same instance if the repeated pairs are not stored.
+            # Nacos clients resend an instance's metadata when they take it offline or bring it back. Save
+            # space by dropping the pairs that the instance already has, which makes no difference to callers.
             needed = {
                 name: value
                 for name, value in wanted.metadata.items()
@@ -220,7 +220,7 @@ class QuotaChecks:
         return wanted
 
     def count_reserved_overrides(self, ref: EntryRef, wanted: Override) -> int:
-        """Return how far this write can exceed a limit on the number of overrides.
+        """Return the number of overrides by which this write is allowed to exceed a limit.
 
         The reserve is large enough to take every instance out of service. It is capped because an override
         can outlive its instance.

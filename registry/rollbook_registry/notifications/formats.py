@@ -20,7 +20,7 @@ MAX_CHAT_TEXT_BYTES: Final = 2048
 """WeCom's limit, which is the lowest among the chat services."""
 
 CHAT_PREFIX: Final = "Rollbook: "
-"""A bot can be set to accept only messages that contain a keyword, so all messages share a prefix."""
+"""The prefix of every chat message, so that it can serve as the keyword for bots that require one."""
 
 MAX_PAUSE: Final = 600.0
 

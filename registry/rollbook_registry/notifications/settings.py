@@ -47,7 +47,7 @@ class Receiver(NamedTuple):
 
     @property
     def is_chat(self) -> bool:
-        """Whether the receiver limits the rate of messages. Slack does, but accepts the generic format."""
+        """Whether the receiver is a rate-limited chat service, including Slack with the generic format."""
         return self.format != "generic" or self.url.lower().startswith("https://hooks.slack.com/services/")
 
 

@@ -126,7 +126,8 @@ class EncryptedStore(RecordStore):
 
     def describe(self, leftover_files: list[str]) -> EncryptionStatus:
         records = {key_id: count for key_id, count in self._counts.items() if count}
-        # Exports do not count the store's identity either. It matters only if nothing else needs its key.
+        # Exclude the store's identity record, so that the counts match those of an export. If it is the only
+        # record that uses its key, keep counting it to show that the key is still needed.
         if records.get(identity_key := self.key_ids.get(IDENTITY_KEY, ""), 0) > 1:
             records[identity_key] -= 1
         return EncryptionStatus(

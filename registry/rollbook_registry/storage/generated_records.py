@@ -21,7 +21,10 @@ unreadable after a rollback and would refuse to import their own backups.
 """
 
 ACCEPTED_LOSS_KEY: Final = "logout/" + "ac" * 16
-"""Tells running registries that an empty etcd is intended. It is a logout record for the same reason."""
+"""The record that tells running registries that etcd was emptied on purpose.
+
+Like `IDENTITY_KEY`, it is stored as a logout record so that earlier versions can read it.
+"""
 
 RECREATED_KEYS: Final = frozenset({CLAIM_KEY, IDENTITY_KEY, *RESERVED_KEYS})
 """The records that return with the same value if the store is lost, so their presence proves nothing."""

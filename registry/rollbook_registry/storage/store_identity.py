@@ -1,15 +1,15 @@
-"""Tells this installation's store from an empty store and from the store of another installation.
+"""Distinguishes this installation's store from an empty store or the store of another installation.
 
-A registry gives its store a random *installation ID* as soon as the store contains user data. The ID is also
-saved in every backup and in the data directory. These copies are the *evidence* that a store is compared
-with, by both the registry and ``rollbook-records``.
+As soon as a store contains user data, the registry assigns it a random *installation ID*. The ID is also
+saved in every backup and in the data directory. These copies are called *evidence*, and both the registry and
+``rollbook-records`` check the store against them.
 
-A store lists its own ID first, followed by the IDs that an administrator has accepted for it, for example by
+A store lists its own ID first, followed by any IDs that an administrator has accepted for it, for example by
 restoring a backup. A store that has user data but no ID was written by an earlier version or restored from
 one of its backups, so it matches all evidence.
 
-The store that the records were moved away from keeps its ID. To tell it from its successor, a store also
-records when the records were placed in it.
+After a move, the old store and the new store have the same ID. To tell them apart, each store also records
+when it received its records.
 """
 
 from __future__ import annotations
@@ -80,7 +80,8 @@ def find_mismatch(
         return None if has_user_data else OutOfService.EMPTY_STORE
     if evidence.installation and evidence.installation not in identity.installations:
         return OutOfService.WRONG_STORE
-    # In the same location, an older store is a snapshot that someone has restored on purpose.
+    # An older store is accepted at the same location, because someone must have restored a snapshot there on
+    # purpose.
     if location != evidence.location and identity.placed_at < evidence.placed_at:
         return OutOfService.FORMER_STORE
     return None
@@ -98,7 +99,7 @@ async def read_identity(store: RecordStore) -> StoreIdentity:
 
 
 async def add_installations(store: RecordStore, wanted: Iterable[str]) -> None:
-    """Make a store the current one for these IDs. A store that would still have no ID receives a new one."""
+    """Add accepted IDs to a store's identity and update ``placed_at``. Generate an ID if there is none."""
     wanted = list(filter(None, wanted))
     for _ in range(_MAX_WRITE_ATTEMPTS):
         stored = await store.read_value(IDENTITY_KEY)
@@ -156,7 +157,7 @@ class IdentityTracker:
         self._handled.set()
 
     async def wait_until_handled(self) -> None:
-        """Delay the response to a store's first write, so that even the loss of that write is detected."""
+        """Delay the response to the first write until the ID is saved, so that its loss is detectable."""
         await wait_for_event(self._handled, _MAX_FIRST_WRITE_DELAY)
 
     def note_changes(self, changes: Sequence[KeyChange], unreadable: Sequence[UnreadableRecord]) -> None:
@@ -165,7 +166,8 @@ class IdentityTracker:
                 self.current = decode_identity(value)
                 self.changed.set()
         if not self.has_user_data:
-            # Unreadable records may belong to an installation with a longer etcd prefix.
+            # Do not count unreadable records as user data. They may belong to another installation whose etcd
+            # prefix starts with this one.
             written = {key for key, value in changes if value is not None and not is_generated(key)}
             if written.difference(record.key for record in unreadable):
                 self.has_user_data = True

@@ -28,9 +28,9 @@ class _Waiting(NamedTuple):
 class AdmissionGate:
     """Starts each new connection when its turn has come, or closes it without reading anything.
 
-    Other replicas and health probes never wait. Before the TLS handshake, a probe can be recognized only by
-    its address. The kubelet's address is learned before clients arrive, because a pod receives no traffic
-    until it has passed a readiness probe.
+    Connections from other replicas and from health probes skip the queue. Before the TLS handshake, a probe
+    can be recognized only by its source address. The gate learns the kubelet's address before any clients
+    arrive, because a pod receives no traffic until it has passed a readiness probe.
 
     Args:
         is_peer: Returns whether an address belongs to another replica.

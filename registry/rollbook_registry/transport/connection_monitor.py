@@ -44,7 +44,7 @@ MAX_HEADERS: Final = 128
 OVERLOADED: Final = "overloaded"
 
 MIN_WAITING: Final = 16
-"""How many connections can wait for admission even if they have to use the spare file descriptors."""
+"""The number of connections that can always wait for admission, even if they use spare file descriptors."""
 
 LINGER_TIMEOUT: Final = 1.0
 """Seconds to keep reading and discarding input after the last response.

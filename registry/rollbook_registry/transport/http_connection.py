@@ -211,7 +211,8 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         if self._idle_timer is not None:
             self._idle_timer.cancel()
             self._idle_timer = None
-        # aiohttp would keep its parser and the upgrade request for as long as the WebSocket is open.
+        # Release aiohttp's parser and the upgrade request, which would otherwise stay in memory for as long
+        # as the WebSocket is open.
         self._loop.call_soon(self.release_aiohttp_protocol)
 
     # --- asyncio callbacks -------------------------------------------------------------------------------

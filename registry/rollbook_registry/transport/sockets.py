@@ -24,7 +24,7 @@ TLS_HANDSHAKE_BYTE: Final = b"\x16"
 """The first byte of a TLS connection (RFC 8446, section 5.1). No HTTP/1 or HTTP/2 request starts with it."""
 
 MAX_ACCEPTS_PER_EVENT: Final = 512
-"""The batch is large because time in the listen backlog is hidden from the admission queue."""
+"""Accept in large batches, because the admission queue cannot measure time spent in the listen backlog."""
 
 ACCEPT_RETRY_DELAY: Final = 1.0
 """Seconds to wait before accepting again after an error, such as running out of file descriptors."""
@@ -79,8 +79,8 @@ async def detect_tls(accepted: socket.socket) -> bool:
 async def attach_protocol(accepted: socket.socket, protocol: asyncio.Protocol) -> asyncio.Transport:
     """Connect a protocol to an accepted socket. If this is canceled, the connection is aborted.
 
-    The event loop's own method must not be canceled. uvloop would then close the socket without telling the
-    protocol, whose next write would raise an error.
+    ``connect_accepted_socket`` is shielded from cancellation. Otherwise, uvloop would close the socket
+    without notifying the protocol, and the protocol's next write would raise an error.
     """
     loop = asyncio.get_running_loop()
     connecting = loop.create_task(loop.connect_accepted_socket(lambda: protocol, accepted))

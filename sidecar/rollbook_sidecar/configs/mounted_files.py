@@ -50,7 +50,8 @@ def read_mounted_versions(
     for file in files:
         content = written.get(file.path)
         if content is not None:
-            # An edited file may not be valid UTF-8, but then no registry confirms its hash either.
+            # An edited file may not be valid UTF-8. Lossy decoding is safe, because the registry will not
+            # confirm that file's hash, so the text is never served.
             text = content.decode(errors="replace")
             versions[file.config] = ConfigVersion(text=text, md5=compute_md5(content))
     return versions

@@ -1,7 +1,7 @@
 """Answers DNS queries over UDP and TCP from the sidecar's cache. The server never recurses.
 
-It does resolve the instances that are registered by host name, because `getaddrinfo` and forwarders such as
-CoreDNS do not follow a CNAME record that comes without its addresses.
+For an instance that is registered by host name, however, it adds that name's addresses to the response.
+`getaddrinfo` and forwarders such as CoreDNS do not follow a CNAME record on their own.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class DnsServer:
     async def _respond_later(
         self, query: Query, records: list[Record] | None, respond: Callable[[int, Sequence[Record]], None]
     ) -> None:
-        """Wait for the registry unless the ``records`` are known, and then for the addresses of an alias."""
+        """Fetch the ``records`` from the registry if they are unknown, resolve any CNAME, and respond."""
         try:
             if len(self._tasks) > MAX_WAITING_QUERIES:
                 raise Problem("limit_reached", "too many queries are waiting")  # noqa: TRY301

@@ -31,7 +31,7 @@ Candidates = tuple[ServiceKey, ...]
 
 
 class Absent(enum.Enum):
-    """The result for a name that no readable service has."""
+    """The result of looking up a name that matches no service that the sidecar can read."""
 
     UNKNOWN = enum.auto()
     PARENT = enum.auto()  # Services exist below this name, so it must not receive NXDOMAIN.
@@ -84,7 +84,8 @@ class ServiceFinder:
 
     def _find_in_cache(self, candidates: Candidates, problem: Problem) -> ServiceKey:
         if self._cached_spellings is None:
-            # A lookup of a misspelled name leaves an empty list behind, so longer lists take precedence.
+            # Looking up a name in the wrong case leaves an empty list in the cache, so prefer the spelling
+            # that has the most instances.
             snapshots = sorted(self._cache.list_snapshots(), key=lambda snapshot: len(snapshot.instances))
             self._cached_spellings = {fold_service_key(*each.service): each.service for each in snapshots}
             asyncio.get_running_loop().call_later(0.1, setattr, self, "_cached_spellings", None)
@@ -116,7 +117,7 @@ class ServiceFinder:
 
 
 def _index_by_folded_key(services: tuple[tuple[str, str, str], ...]) -> dict[ServiceKey, ServiceKey]:
-    """Choose among services that differ only in case. A lowercase name sorts last and takes precedence."""
+    """Index services by case-folded key. If names differ only in case, the lowercase one takes precedence."""
     found: dict[ServiceKey, ServiceKey] = {}
     for service in sorted(map(ServiceKey._make, services)):
         folded = fold_service_key(*service)

@@ -46,7 +46,7 @@ DrainOutcome = Literal["acknowledged", "timeout", "unreachable", "refused", "not
 _COMPLETE_OUTCOMES: Final = ("acknowledged", "nothing")
 
 OWN_HOOK_DELAY: Final = 1.0
-"""Seconds within which the sidecar's own hook follows a container's hook if the whole pod is terminating."""
+"""Seconds to wait for the sidecar's own preStop hook, which shows that the whole pod is terminating."""
 
 ATTACH_TIMEOUT: Final = 1.0
 """Seconds to wait for a new session to attach to the lease.
@@ -109,7 +109,8 @@ class Drain:
             case Disconnected():
                 self._disconnected = True
                 if self._nacos_instances is not None:
-                    # After reconnecting, the client would resend the report and drain the new process too.
+                    # Withdraw the restart report. The client would otherwise resend it after reconnecting,
+                    # which would drain the new process too.
                     self._nacos_instances.forget_restart()
             case Connected() if self._disconnected:
                 self._disconnected = False
@@ -128,7 +129,8 @@ class Drain:
         else:
             self._registrar.remove_application()
             if self._nacos_instances is not None:
-                self._start_drain()  # a container with its own preStop hook does not request the drain
+                # Start the drain here, because a container that has its own preStop hook never requests it.
+                self._start_drain()
 
     async def wait_until_drained(self) -> DrainResult:
         # Shield the drain so that it continues if the caller disconnects.

@@ -132,7 +132,7 @@ class Registrar:
         self._set_enabled(list(self._entries), enabled=False)
 
     def enable_application_after(self, seconds: float) -> None:
-        """End the effect of a drain, so that an application that never returns counts as failed."""
+        """Enable the entries after a delay, so that a failed restart appears unhealthy, not drained."""
         self._enable_timer = self._schedule(
             seconds, lambda: self._set_enabled(list(self._entries), enabled=True)
         )

@@ -288,10 +288,11 @@ def _get_attribute(version: Version | ConfigInfo, name: str) -> str:
 def _is_edited(
     name: str, local: Version, remote: Version, history: Sequence[ConfigInfo], policy: Policy
 ) -> bool:
-    """Return whether the remote type or description was changed there, as opposed to being outdated.
+    """Return whether the remote type or description differs because it was edited, not because it is stale.
 
-    The version's author is not enough to decide, because the bridge writes an edited value back when it
-    exports content. A value is outdated only if Rollbook once had it together with the remote content.
+    The author of the remote version does not settle this, because the bridge preserves an edited value when
+    it exports new content. A value is stale only if Rollbook's history has a version with both that value and
+    the remote content.
     """
     value = _get_attribute(remote, name)
     if not remote.md5 or getattr(remote, name) is None or value == _get_attribute(local, name):

@@ -106,7 +106,8 @@ class SqlDump:
 
     def _find_served(self, rows: list[Row]) -> dict[tuple[str, str, str], Row]:
         served: dict[tuple[str, str, str], Row] = {}
-        # Nacos 3 copies the empty namespace to "public" and serves that copy, which sorts last.
+        # Nacos 3 copies the empty namespace to "public" and serves the copy. Sorting puts the copy last, so
+        # it takes precedence.
         for row in sorted(rows, key=_identify):
             tenant, group, data_id = _identify(row)
             key = tenant or DEFAULT_NAMESPACE, group, data_id
@@ -154,7 +155,7 @@ def _run_script(file: BinaryIO) -> Script:
         if written > MAX_WRITTEN_BYTES:
             raise ScriptError(f"the script writes more than {MAX_WRITTEN_BYTES >> 20} MiB of configurations")
         if steps % 16 == 0 and time.thread_time() > deadline:
-            steps -= 1  # Keep failing, because a caller may ignore the error of an unused value.
+            steps -= 1  # Make the next call fail too, because `Scope.attempt` suppresses this error.
             raise ScriptError(f"the script needs more than {seconds:.0f} seconds")
 
     def read(count: int) -> bytes:

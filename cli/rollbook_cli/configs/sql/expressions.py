@@ -73,7 +73,7 @@ class Scope:
         return [[scope.attempt(item, row) for item in query.expressions] for row in scope.find_rows(query)]
 
     def attempt(self, node: exp.Expr, row: Row) -> Value:
-        """Evaluate an expression whose result may never be needed."""
+        """Evaluate an expression whose result may never be used. On an error, return ``...`` (unknown)."""
         self.spend(8)
         try:
             return self.evaluate(node, row)

@@ -170,7 +170,8 @@ class Script:
             if isinstance(target, exp.Parameter):
                 self._scope.variables[name] = value
             elif name in self._settings and target.text("kind").lower() != "global":
-                # An unquoted word is a literal, and CONCAT(@@sql_mode, ...) adds the modes that it names.
+                # If the value cannot be evaluated, use the unquoted word itself. For
+                # CONCAT(@@sql_mode, ...), use the modes in its string arguments.
                 is_concat = isinstance(source, exp.Concat)
                 words = b",".join(self._scope.strings) if is_concat else source.name.encode()
                 self._settings[name] = to_bytes(words if value is ... else value).lower()

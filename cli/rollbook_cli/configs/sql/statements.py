@@ -41,7 +41,7 @@ class ScriptError(Exception):
 
 
 class Statement(NamedTuple):
-    """A statement without comments. ``other_table`` is set instead if it inserts into an unwanted table."""
+    """A statement without comments. For an insert into an unwanted table, ``other_table`` is its name."""
 
     text: str
     strings: list[bytes]
@@ -77,8 +77,8 @@ class StatementReader:
         code = rb"(?:%b|%b'){1,200}+" % (plain, single) if is_skipping else rb"[^\S\n]++|" + plain
         return re.compile(
             rb"(?s)(?P<end>%b|\Z)|(?P<code>%b|`[^`]*+`)|(?P<string>%b'|%b\")"
-            # The server runs the content of a version comment. MariaDB's versions have six digits, and its
-            # dumps use the version 999999 for a comment that only the client reads.
+            # MySQL executes the content of a version comment, so only its delimiters are skipped. MariaDB
+            # version numbers have six digits, and 999999 marks a comment that is meant only for the client.
             rb"|(?P<comment>/\*M?!(?:1?\d{5})?(?!\d)|\*/(?!\*)|/\*.*?\*/|(?:#|--(?=\s|\Z))[^\n]*+)"
             rb"|(?P<unclosed>(?:['\"`]|/\*).*+)|." % (re.escape(self._delimiter), code, single, double)
         )
@@ -125,7 +125,7 @@ class StatementReader:
                 strings.append(self._decode_string(token[0]))
 
     def _check_token(self, token: re.Match[bytes], text: bytearray) -> None:
-        """Reject the mistakes that would hide a statement, and notice signs of truncation."""
+        """Reject syntax errors that would cause a statement to be skipped, and detect a truncated file."""
         if token.lastgroup == "code":
             self._last_byte = token[0].rstrip()[-1:] or self._last_byte
         elif token[0].startswith((b"-- MySQL dump", b"-- MariaDB dump", b"-- Dump completed")):

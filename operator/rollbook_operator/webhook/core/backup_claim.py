@@ -12,18 +12,20 @@ if TYPE_CHECKING:
 
 
 def review_claim_update(old: Mapping[str, Any], new: Mapping[str, Any]) -> Injection:
-    """Keep the size of a claim that cannot shrink, and leave the size without a field manager."""
+    """Undo an attempt to shrink the claim, and remove the size from every field manager's ownership."""
     result = Injection(patch=[], warnings=[], reason="backup_claim")
     size = _dig(old, "spec", "resources", "requests", "storage")
     current = parse_quantity(size)
     wanted = parse_quantity(_dig(new, "spec", "resources", "requests", "storage"))
     capacity = parse_quantity(_dig(old, "status", "capacity", "storage"))
-    # A lower request that still exceeds the capacity is the way to recover from a failed expansion.
+    # Allow a smaller request that still exceeds the capacity, because that is how a failed expansion is
+    # retried.
     if wanted and current and capacity and wanted < current and wanted <= capacity:
         result.patch.append({"op": "replace", "path": "/spec/resources/requests/storage", "value": size})
         result.warnings.append(f"rollbook: the backup volume cannot shrink, so its size remains {size}")
 
-    # Server-side apply detects conflicts before admission, so ownership must be dropped in advance.
+    # Server-side apply checks for conflicts before it calls the webhook. Removing the ownership now prevents
+    # a conflict in the next update.
     field = ("fieldsV1", "f:spec", "f:resources", "f:requests", "f:storage")
     for index, manager in enumerate(_dig(new, "metadata", "managedFields") or []):
         if _dig(manager, *field) is not None:

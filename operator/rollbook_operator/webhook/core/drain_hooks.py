@@ -68,22 +68,24 @@ def _find_auxiliary_containers(
 ) -> list[Mapping[str, Any]]:
     """Return the containers, such as log shippers, that can restart without draining the application.
 
-    They have neither a readiness probe nor a port that receives calls. If the pod's spec does not show which
-    container is the application, no container is auxiliary.
+    An auxiliary container has neither a readiness probe nor a port that receives calls. If the pod's spec
+    does not show which container is the application, the result is empty.
     """
     declared = [{port.get("containerPort") for port in c.get("ports") or []} for c in containers]
     all_ports = set().union(*declared)
     registered = {port.number for port in config.ports}
     registered |= {port for extra in config.extra_services for _, port in extra.ports}
     if config.nacos_clients:
-        serving_ports, is_application_known = all_ports, bool(all_ports)  # it can register any port
+        # A Nacos client can register any port, so assume that every declared port receives calls.
+        serving_ports, is_application_known = all_ports, bool(all_ports)
     elif registered <= all_ports:
         serving_ports, is_application_known = registered, True
     else:
         serving_ports, is_application_known = all_ports, False
     if not is_application_known and not any(c.get("readinessProbe") for c in containers):
         return []
-    # Calls pass through a mesh proxy, although it does not declare the application's ports.
+    # A mesh proxy is never auxiliary, because calls pass through it even though it does not declare the
+    # application's ports.
     return [
         container
         for container, ports in zip(containers, declared, strict=True)

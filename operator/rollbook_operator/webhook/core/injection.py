@@ -94,7 +94,7 @@ _SIDECAR_DEFAULTS: Final = {
     "INSTANCE_ID": pod_annotations.DEFAULT_INSTANCE_ID,
     "HEALTH_CHECK": "tcp",
 }
-"""The values that are left out of the container, because every version of the sidecar defaults to them."""
+"""Variables with these values are omitted, because they are the defaults in every version of the sidecar."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -109,7 +109,7 @@ class InjectedSidecarSettings:
         tuning: Values of sidecar settings, keyed by field name. A pod's annotation takes precedence.
         metrics: Whether the sidecar serves metrics on the pod IP.
         configs: Whether configurations are enabled in the registry.
-        replaced_servers: The Nacos servers whose names lead to the relay.
+        replaced_servers: The Nacos servers whose host names are redirected to the sidecar's relay.
     """
 
     image: str
@@ -264,7 +264,7 @@ def _inject_if_requested(
 
 
 def _merge_new_lists(patch: list[PatchOperation]) -> list[PatchOperation]:
-    """Combine the operations that create the same ``env`` list, because the last would replace the others."""
+    """Merge the operations that create the same ``env`` list, so that the last does not erase the rest."""
     created: dict[str, PatchOperation] = {}
     merged = []
     for operation in patch:
@@ -385,7 +385,8 @@ def make_sidecar_environment(
         if "{node" in config.instance_id:
             env.append(_variable_from_field("NODE_NAME", "spec.nodeName"))
     if config.namespace == default_namespace == DEFAULT_NAMESPACE:
-        texts.pop("NAMESPACE", None)  # Operators assume the pod's default namespace if this is missing.
+        # If this variable is missing, the operator assumes the pod's default namespace.
+        texts.pop("NAMESPACE", None)
     texts = {name: text for name, text in texts.items() if text and text != _SIDECAR_DEFAULTS.get(name)}
     # Escape "$" as "$$", because Kubernetes expands $(NAME) in environment variable values.
     env += [{"name": f"ROLLBOOK_{name}", "value": text.replace("$", "$$")} for name, text in texts.items()]

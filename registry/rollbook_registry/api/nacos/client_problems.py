@@ -1,7 +1,8 @@
 """Finds the Nacos clients of this replica whose setup can fail calls during a rolling update.
 
-A client is attributed to a pod by the source address of its connection, so a foreign address goes unnoticed
-behind a proxy. A Spring caller is recognized only if it uses gRPC and registers itself.
+A client is matched to a pod by the source address of its connection. If it connects through a proxy, the
+registry therefore cannot detect that it has registered an address outside its pod. A Spring caller is
+recognized only if it uses gRPC and registers itself.
 """
 
 from __future__ import annotations
@@ -79,5 +80,5 @@ def _find_caching_caller(catalog: Catalog, client: ConnectedClient, lease_id: Le
     pod = catalog.groups.nacos_pods.find_pod_at(entry.ip)
     if pod is not None and SHORT_CACHE_KEY in pod.report.entry.metadata:
         return None
-    # Some versions subscribe to their own service, which does not make them callers.
+    # Some Spring versions subscribe to their own service, which does not make the application a caller.
     return entry if any(s.service != entry.service_key for s in client.iter_subscriptions()) else None

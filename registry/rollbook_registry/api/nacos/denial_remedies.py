@@ -1,4 +1,4 @@
-"""Tells an administrator how to allow a request of a relayed application that the registry has denied."""
+"""Suggests how an administrator can allow a relayed request that the registry has denied."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ def explain_remedy(problem: Problem, identity: ClientIdentity | None) -> str:
 
 
 def _make_role_command(problem: MissingGrant, key: tuple[str, str, str], account: str) -> str:
-    # An application reads from several groups of its namespace, but a write deserves a narrower grant.
+    # Applications typically read from several groups, so grant read access to the whole namespace. Limit
+    # write access to the group in the request.
     namespace, group, _ = key
     pattern = f"{namespace}/*/*" if problem.access == READ else f"{namespace}/{group}/*"
     option = f"--{problem.access}-services" if problem.field == "service" else f"--{problem.access}"

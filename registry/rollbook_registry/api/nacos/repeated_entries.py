@@ -1,8 +1,8 @@
 """Expresses a traffic split for Spring callers by listing each instance several times.
 
-Spring Cloud LoadBalancer and Ribbon ignore weights and take the entries of a list in turn. The Nacos client
-and Spring keep duplicates, so an instance receives calls in proportion to its entries. Every entry has a
-weight of 1, so a load balancer that does use weights arrives at the same shares.
+Spring Cloud LoadBalancer and Ribbon ignore weights and use round robin. Neither they nor the Nacos client
+remove duplicates, so an instance receives calls in proportion to how often it is listed. Every entry has a
+weight of 1, so a load balancer that does use weights produces the same shares.
 
 Switching the caller to a weighted load balancer instead would also change how it balances services without a
 split, and would not work with Ribbon.
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from rollbook_common.program.pausable_computations import Steps
 
 MAX_ENTRIES: Final = 1000
-"""Enough for steps of 0.1%. A larger service can have up to `MAX_AVERAGE_COPIES` entries per instance."""
+"""List length that allows steps of 0.1%. Large services can use `MAX_AVERAGE_COPIES` entries per instance."""
 MAX_AVERAGE_COPIES: Final = 4
 
 MAX_LIST_BYTES: Final = 4 * 1024 * 1024
@@ -65,7 +65,7 @@ def repeat_entries(shown: list[Instance], split: Sequence[Subset], *, protected:
     counted = []
     for part in split_into_steps(serving):
         for instance in part:
-            # Round the subset's running total, so that the errors of its instances do not add up.
+            # Round the subset's running total rather than each weight, so that rounding errors do not add up.
             subset = find_subset(split, instance)
             before = math.ceil(assigned[subset] * scale)
             assigned[subset] += instance.weight

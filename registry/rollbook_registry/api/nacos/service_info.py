@@ -102,7 +102,8 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     transport: NacosTransport
     clusters: str = ""
     healthy_only: bool = False
-    is_for_bridge: bool = False  # a bridge would mistake an omitted copy for one that was lost
+    # Bridges receive every instance, because a bridge would treat an omitted copy as lost.
+    is_for_bridge: bool = False
     is_for_spring: bool = False  # see `repeated_entries`
 
     def select_instances(self, instances: Iterable[Instance]) -> list[Instance]:
@@ -187,12 +188,19 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
             shown[:] = kept
 
     def _is_starting(self, _: ServiceKey, unhealthy: Instance) -> bool:
-        """Starting pods do not count toward the protection threshold, or any rollout could reach it."""
+        """Return whether an instance's pod is still starting.
+
+        Such instances do not count toward the protection threshold, because any rolling update could
+        otherwise trigger it.
+        """
         pod = self._registry.catalog.groups.nacos_pods.find_pod_at(unhealthy.ip)
         return pod is not None and pod.is_starting and not unhealthy.ready
 
     def _is_known_unready(self, key: ServiceKey, unhealthy: Instance) -> bool:
-        """Return whether an instance belongs to a pod or a sidecar. The others are listed as in Nacos."""
+        """Return whether a pod or a sidecar has reported an instance as unhealthy, so that it can be omitted.
+
+        Other unhealthy instances remain in the list, as they do in Nacos.
+        """
         if unhealthy.owner or not unhealthy.ready:
             return True
         if not unhealthy.ephemeral or not is_native(unhealthy):

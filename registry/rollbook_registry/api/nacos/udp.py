@@ -48,7 +48,7 @@ MAX_ACK_BYTES: Final = 1024
 MAX_CLIENT_NAME_LENGTH: Final = 256
 
 _SPRING_FEED: Final = "#spring"
-"""Appended to a cluster filter, which names a feed, so that Spring callers have their own packets."""
+"""Suffix for the cluster filter that identifies a feed, so that Spring callers receive separate packets."""
 
 _encode: Final = msgspec.json.Encoder().encode
 

@@ -35,10 +35,10 @@ if TYPE_CHECKING:
 __all__ = ["PROPOSE", "READ", "WRITE", "ConfigAccess"]
 
 _DUBBO_GROUP: Final = re.compile(r"mapping|[0-9a-f]{32}")
-"""The group of service name mappings, or the revision under which remote metadata is stored."""
+"""Matches the groups that Dubbo generates: ``mapping`` for service names, or a metadata revision hash."""
 
 _DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(provider|consumer):[^:]+")
-"""The data ID of an interface's definition. Routing rules share its group, but have at most two colons."""
+"""Matches the data ID of an interface definition. Routing rules in the same group have at most two colons."""
 
 
 def is_dubbo_metadata(key: ConfigKey) -> bool:
@@ -60,7 +60,7 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
 
         Args:
             check_records_known: Raises `Problem` until the roles have been loaded.
-            check_dubbo_quota: Raises `Problem` if pods cannot store any more Dubbo metadata by default.
+            check_dubbo_quota: Raises `Problem` if Dubbo metadata has used up its share of the storage limits.
         """
         super().__init__(settings, check_records_known)
         self._check_dubbo_quota = check_dubbo_quota
@@ -73,14 +73,16 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
             return
         if not self._is_own_dubbo_metadata(identity, key):
             self._refuse(identity, access, str(key), key)
-        self._check_records_known()  # The `pods` role may exist, although it has not been loaded yet.
+        # A `pods` role would revoke this default access, so fail until the roles have been loaded.
+        self._check_records_known()
         if access != READ:
             self._check_dubbo_quota()
 
     def _is_own_dubbo_metadata(self, identity: ClientIdentity, key: ConfigKey) -> bool:
         """Return whether the default access of a Dubbo pod covers this configuration.
 
-        Grants cannot express this rule, because a pattern that matches a revision matches every group.
+        This rule cannot be written as a grant, because the group is a revision hash, and a wildcard pattern
+        for it would match every other group too.
         """
         if not identity.runs_dubbo or identity.role is not Role.POD or POD_DEFAULTS_ROLE in self._roles:
             return False

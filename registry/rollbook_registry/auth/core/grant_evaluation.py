@@ -45,7 +45,7 @@ _ROLE_SOURCE: Final = "role "
 
 
 class MissingGrant(Problem):
-    """A denial that a role would prevent, by granting ``access`` to the configuration or service ``key``."""
+    """A denial that a role could resolve by granting ``access`` to the configuration or service ``key``."""
 
     access: str
     key: tuple[str, str, str] | None

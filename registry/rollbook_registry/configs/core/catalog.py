@@ -359,7 +359,7 @@ class ConfigCatalog:
         return version.record is None or version.record.md5 in {"", version.content_md5}
 
     def may_have_releases(self, key: ConfigKey) -> bool:
-        """Check cheaply whether a configuration may have gray releases. It must have a regular version."""
+        """Check cheaply whether a configuration may have gray releases. Requires a regular version."""
         return len(self._configs[key]) > 1
 
     def has_config(self, key: ConfigKey) -> bool:

@@ -59,7 +59,8 @@ class Disconnects:
         if has_expired or not listener.is_application:
             return
         for key in listener.configs:
-            self.reads.pop((key, client.id), None)  # An earlier read must not hide the disconnect.
+            # Forget any earlier read, which would make the client appear to be still present.
+            self.reads.pop((key, client.id), None)
             beta = self._catalog.find_record(VersionKey(key, BETA))
             if beta and beta.rule and beta.rule.has_target(client.ip, client.id):
                 self._log.append((now, key, client.id or client.ip))

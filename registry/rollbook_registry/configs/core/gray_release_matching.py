@@ -75,7 +75,8 @@ def select_gray_release(releases: Iterable[ReleaseT], client: ConfigClient) -> R
         if (rule.tag and rule.tag == client.tag) or rule.has_target(client.ip, client.id):
             return release
         if is_new_pod(release.record, client):
-            for_new_pods = release  # A pod with a tag keeps the release for that tag.
+            # Keep searching, because a release that matches the pod's tag takes precedence.
+            for_new_pods = release
     return for_new_pods
 
 

@@ -79,7 +79,7 @@ class ConfigListener:
 
 
 class ClientProcess(NamedTuple):
-    """The facts that determine how much a client's health says about its application.
+    """The details of a client that determine how reliably its health reflects that of its application.
 
     Attributes:
         reloads: Whether a sidecar reloads the application after it writes a file. It is ``None`` if the

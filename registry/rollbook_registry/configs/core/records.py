@@ -93,8 +93,9 @@ class GrayRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, di
 class Annotation(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """The reason for a change.
 
-    A replica that does not know this field copies it into the next version that it publishes. ``version``
-    names the version that the annotation was written for, so that such a copy can be ignored.
+    An older replica that does not recognize annotations copies the previous one into each version that it
+    publishes. ``version`` records which version the annotation was written for, so that such a copy can be
+    ignored.
 
     Attributes:
         proposed_by: The author of the proposal that was published as this version.

@@ -25,8 +25,9 @@ MIN_RESERVE_BYTES: Final = 8 * 1024 * 1024
 def find_rollback_reserve(catalog: ConfigCatalog, changes: Iterable[RecordChange], max_bytes: int) -> int:
     """Return the number of bytes by which the changes can exceed the limit.
 
-    A whole batch can use the reserve if it restores at least one configuration. This is because reverting a
-    ConfigMap can also restore a deleted key, and a full registry purges the history of deleted keys first.
+    If a batch restores at least one configuration, the whole batch can use the reserve. Reverting a ConfigMap
+    can also bring back a deleted key, and that change may not be recognizable as a rollback, because a full
+    registry purges the history of deleted keys first.
     """
     for change in changes:
         if isinstance(change, ConfigChange) and _is_rollback(catalog, change.key, change.record):

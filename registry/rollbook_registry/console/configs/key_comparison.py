@@ -15,7 +15,11 @@ if TYPE_CHECKING:
 
 
 class KeyComparison(NamedTuple):
-    """The first names on each side, and how many there are. ``error`` says why a side cannot be parsed."""
+    """The keys that only one side has.
+
+    ``names`` contains the first few for each side, and ``counts`` contains the totals. ``error`` is set
+    instead if a side cannot be parsed.
+    """
 
     names: tuple[list[str], ...] = ()
     counts: tuple[int, ...] = ()
@@ -43,7 +47,8 @@ def _compare(sides: list[tuple[bytes, str]], limit: int) -> KeyComparison:
     names, counts = [], []
     for side, own, other in zip(sides, (old, new), (new, old), strict=True):
         extra = [setting for relaxed, setting in own.items() if relaxed not in other]
-        # A line of a secret, such as a pasted private key, can be parsed as a key.
+        # Part of a secret, such as a line of a pasted private key, can be parsed as a key. Show a name only
+        # if it is still visible after masking.
         masked = mask_secrets(*side).decode() if extra else ""
         names.append([name if written in masked else MASK.decode() for name, written in extra[:limit]])
         counts.append(len(extra))

@@ -74,7 +74,7 @@ ROWS_PER_PAGE: Final = 100
 
 MAX_KEYS: Final = 500
 MAX_KEYS_PER_ROW: Final = 5
-"""How many of the keys that only one side has are listed in a diff, and in a comparison of namespaces."""
+"""Maximum number of one-sided keys to list in a diff, and in each row of a namespace comparison."""
 
 DELETED: Final = "deleted"
 GRAY: Final = "gray"

@@ -41,9 +41,9 @@ log = structlog.get_logger("rollbook.registry")
 
 SNAPSHOT_KEY: Final = "snapshot.xz"
 _INCOMPLETE_KEY: Final = "incomplete-services.json"
-"""Older registries require this key. They expect an empty list after a shutdown, and ``null`` otherwise."""
+"""Older registries require this key. Its value is an empty list in the final save, and ``null`` otherwise."""
 _OBSOLETE_KEY: Final = "providers.json.xz"
-"""Older registries use this key if it exists, so each save deletes it before it can become outdated."""
+"""Older registries prefer this key if it exists. Each save deletes it, so they cannot load stale data."""
 
 MAX_SECRET_BYTES: Final = 1024 * 1024
 """The limit that Kubernetes sets for the data of a Secret."""
@@ -102,7 +102,8 @@ class SnapshotCopy:
         async with ApiServerClient.in_cluster() as api:
             while True:
                 try:
-                    # If this pod may not write the Secret, the previous pod probably could not update it.
+                    # Test write access with an empty patch. If it is denied, the previous pod probably could
+                    # not write the Secret either, so the copy may be stale.
                     await api.patch(self._path, {})
                     return (await api.get(self._path)).get("data") or {}
                 except aiohttp.ClientError:

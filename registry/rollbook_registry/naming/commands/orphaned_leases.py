@@ -51,7 +51,10 @@ class OrphanCommands:
         self._leases.commit_command(now)
 
     def silence_pod_reports(self, origin: int, now: float) -> None:
-        """Take over a lost replica's pod reports, so that their frozen state does not hide ready pods."""
+        """Take over the pod reports from a lost replica, and mark them as silent.
+
+        These reports are no longer updated, so they would otherwise keep hiding pods that have become ready.
+        """
         for lease in self._leases.list_operator_leases():
             if lease.origin != origin or not lease.orphan:
                 continue

@@ -139,7 +139,7 @@ class RegistrationCommands:
         self._leases.commit_command(now)
 
     def renew_waiting_leases(self, uid: str, now: float) -> None:
-        """Record a heartbeat for a pod's application, which cannot send any because its sidecar is down."""
+        """Renew an application's leases, because its heartbeats cannot arrive while its sidecar is down."""
         groups = filter(None, map(self._groups.get, self._groups.list_pod_endpoints(uid)))
         for id_ in {lease_entry.lease for group in groups for lease_entry in group.entries}:
             lease = self._leases.by_id[id_]

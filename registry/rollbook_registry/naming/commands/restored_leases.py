@@ -70,7 +70,7 @@ class RestoreCommands:
         self._leases.commit_command(now)
 
     def extend_http_timeouts(self) -> None:
-        """Give HTTP clients as long as gRPC clients to return. Their next heartbeat ends the extension."""
+        """Give restored HTTP leases the grace period of gRPC clients, until their next heartbeat."""
         for lease in self._leases.by_id.values():
             if lease.kind.is_http:
                 for lease_entry in lease.entries.values():

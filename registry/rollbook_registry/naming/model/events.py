@@ -130,7 +130,7 @@ class PodsEnded(msgspec.Struct, frozen=True, gc=False):
 
 
 class PodReported(msgspec.Struct, frozen=True, gc=False):
-    """Replaces the :class:`EntryEvent` of a pod report, which belongs in no service's history."""
+    """Emitted instead of an :class:`EntryEvent` for a pod report, to keep it out of service histories."""
 
     reason: EventReason
 

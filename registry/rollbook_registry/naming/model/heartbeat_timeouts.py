@@ -48,7 +48,8 @@ def silence_limits(timings: ExpiryTimings, lease: Lease, entry: Entry) -> tuple[
     metadata = entry.metadata
     if lease.kind.is_operator:
         if is_pod_report(entry):
-            # Keep the report during an outage, because a sidecar can drain only the addresses that it names.
+            # Keep the report during an operator outage, because a sidecar can drain only the addresses that
+            # the operator has reported.
             return READINESS_TTL, FENCE_TTL
         # Keep exclusions for longer, so that an operator outage does not bring an excluded pod back.
         minimum = FENCE_TTL if NOT_LISTED_KEY in metadata else 0.0

@@ -262,7 +262,7 @@ class ServiceIndex:
                     del index[name]
 
     def find_children(self, namespace: str, group: str, name: str) -> Collection[ServiceKey]:
-        """Return the services whose DNS names are below this one. Call `index_spellings` first."""
+        """Return the services whose DNS names are subdomains of this name. Call `index_spellings` first."""
         return self._children.get(fold_service_key(namespace, group, name), ())
 
     def find_ignoring_case(self, namespace: str, group: str, name: str) -> list[Service]:
@@ -351,7 +351,7 @@ class ServiceIndex:
 
 
 def _list_parents(folded: ServiceKey) -> list[ServiceKey]:
-    """Return the keys that DNS would look up for the names above a service, such as its group."""
+    """Return the keys that correspond to the parent domains of a service's DNS name, such as its group."""
     labels = folded.name.rsplit(".", _MAX_PARENTS)
     parents = [folded._replace(name=".".join(labels[n:])) for n in range(1, len(labels))]
     if folded.group != DEFAULT_GROUP:

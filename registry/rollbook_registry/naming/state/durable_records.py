@@ -57,7 +57,7 @@ class DurableRecords:
         self.may_have_lost_settings = False
         """True during the initial sync of a registry that started without its records."""
         self.saved_splits: dict[ServiceKey, ServiceSettings] = {}
-        """The operator's copy of settings that the registry has lost. Only callers see them."""
+        """The operator's saved splits for services with lost settings. They affect only instance lists."""
         self._deleted_settings: set[ServiceKey] = set()
 
     def remember_deleted_settings(self, service: ServiceKey) -> None:

@@ -268,7 +268,7 @@ class EntryGroups:
         self.pending_merges.update(dict.fromkeys([uid, *self.list_pod_endpoints(uid)]))
 
     def _schedule_duplicate_merges(self) -> None:
-        """Merge a pod's own group together with the groups at its addresses, which may duplicate it."""
+        """Merge a pod's group and the groups at its addresses together, because they may be duplicates."""
         for key in list(self.pending_merges):
             if isinstance(key, str):
                 self._schedule_pod_merges(key)

@@ -141,7 +141,7 @@ class OrphanedLeases:
                     self._catalog.orphans.suspend_session_expiry(now)
 
     def _silence_pod_reports(self, now: float) -> None:
-        """Handle an operator that was lost together with its replica, for example on the same node."""
+        """Silence the reports of an operator that was lost with its replica, as when their node fails."""
         if self._majority_since is None or not self._catalog.groups.nacos_pods.by_address:
             return
         for stream in self._anti_entropy.streams.values():
@@ -154,8 +154,8 @@ class OrphanedLeases:
         """Hide orphans whose time has run out. Operator leases are taken over instead of being hidden.
 
         The timer restarts when a quorum is regained, because a replica that was isolated needs time to hear
-        from all its peers before it gives up on their leases. It is paused while this replica is overloaded,
-        because the lost replica's clients may be among those that it turns away.
+        from all its peers before it gives up on their leases. The timer is paused while this replica is
+        overloaded, because it may be rejecting the connections of the lost replica's clients.
         """
         after, since = self._config.orphan_ttl, self._majority_since or 0.0
         count_seconds = self._catalog.overloads.count_available_seconds

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.core.interface import StorePosition
 
 GRACE_PERIOD: Final = 10.0
-"""Seconds for which running replicas can differ, because each notices a restore separately."""
+"""Seconds for which a mismatch is tolerated, because running replicas notice a restore at different times."""
 
 
 class StoreComparison:
@@ -37,7 +37,8 @@ class StoreComparison:
         reports = [report for report in reports if report.cluster or report.prefix or report.has_records]
         others = [report for report in reports if self._uses_other_store(own, report)]
         same = [report for report in reports if report not in others]
-        # Two replicas that have made the same mistake agree too, so a dispute must be settled first.
+        # Two replicas with the same misconfiguration also match each other. Record the agreement only if no
+        # peer uses another store, or if this store has records.
         if own.cluster and (not others or own.has_records) and any(r.cluster == own.cluster for r in same):
             self.has_agreed = True
 
@@ -57,7 +58,8 @@ class StoreComparison:
         if not _is_current(own) or peer.is_lost:
             return False  # `StoreLag` handles a replica that cannot compare its records with etcd.
         if not _is_current(peer):
-            # The peer's records may have been deleted since, but a new replica must not assume that.
+            # The peer's records may have been deleted from etcd since it last synced, but a new, empty
+            # replica cannot assume so.
             return peer.has_records and not own.has_records and not self.has_agreed
         if peer.cluster != own.cluster or peer.has_records != own.has_records:
             return True

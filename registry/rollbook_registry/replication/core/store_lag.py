@@ -53,7 +53,7 @@ class _Lag:
 
 
 class StoreLag:
-    """One replica's side of the exchange. Its owner probes etcd whenever `needs_probe` says so.
+    """One replica's side of the witness exchange. The caller must probe etcd whenever `needs_probe` is true.
 
     Attributes:
         read_position: Returns this replica's position in etcd, or ``None`` if it does not use etcd.

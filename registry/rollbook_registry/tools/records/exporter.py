@@ -261,7 +261,8 @@ class Exporter:
     def _check_nothing_lost(self, earlier: Inventory, name: str) -> None:
         evidence = None if earlier.is_unused else Evidence(earlier.installation, name)
         if self._identity.own_id:
-            self._check_identity(evidence)  # Never advise restoring the backup of another installation.
+            # Check this first, so that the error below never recommends another installation's backup.
+            self._check_identity(evidence)
         if lost := self.inventory.find_suspicious_loss(earlier):
             raise Problem(
                 "conflict",

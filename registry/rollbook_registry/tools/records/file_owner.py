@@ -21,9 +21,10 @@ _REGISTRY_FILES: Final = ("*.db", "*.db-wal", "*.db.*", "records-*.jsonl", EVIDE
 
 @contextlib.contextmanager
 def keep_service_owner(data_dir: Path, directories: Sequence[Path]) -> Iterator[None]:
-    """Change the files' owner when the block exits, including any files that earlier commands left behind.
+    """When the block exits, give root-owned files to the service user, including those from earlier runs.
 
-    Switching to the service user instead would keep root from reading its own input and key files.
+    Running the command as the service user is not an option, because it could then no longer read input files
+    and key files that belong to root.
     """
     if os.geteuid() != 0:
         yield
@@ -53,7 +54,10 @@ def _find_service_user(directory: Path) -> os.stat_result | None:
 
 
 def _change_owner(path: Path, owner: os.stat_result) -> None:
-    """Leave links alone, because the service user could have pointed them at any root-owned file."""
+    """Change the owner of a root-owned file.
+
+    Links are skipped, because the service user could have pointed them at any file that root owns.
+    """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     except OSError:

@@ -88,7 +88,9 @@ def open_input(
             # If there is no good backup, the import explains what is wrong with the newest.
             chosen = find_newest_good(backups) or backups[-1]
             for skipped in backups[backups.index(chosen) + 1 :]:
-                skipped.path.open("rb").close()  # A lack of permissions must not select an older backup.
+                # Fail if the file cannot be opened, so that a permission error does not cause an older backup
+                # to be restored.
+                skipped.path.open("rb").close()
                 report(f"warning: skipping {skipped.path}, which {inspect_backup(skipped.path).fault}")
             source = chosen.path
             report(f"reading {source}")
@@ -226,8 +228,9 @@ class Importer:
             )
         if not (self.replace and given and stored) or given in stored:
             return
-        # Copying an export over another installation is allowed, unless an omitted option may have selected
-        # the target. A scheduled backup, however, is meant to restore its own installation.
+        # An export is allowed to replace another installation's records, unless the target may have been
+        # chosen by accident through a default option. A scheduled backup can restore only its own
+        # installation.
         fault = f"the input belongs to installation {given}, but {place} belongs to {stored[0]}"
         has_registry = evidence is not None and resolve_place(self.place, self.settings) == ETCD_PLACE
         if self.is_restore or (is_default_place(self.place, self.settings) and not has_registry):
@@ -350,7 +353,7 @@ class Importer:
     async def _continue_installation(
         self, wanted: ImportInput, target: IndexedStore, stored: Sequence[str]
     ) -> None:
-        """Make the store match the input's installation, unless its records were only merged into another."""
+        """Add the input's installation ID to the store, unless the input was merged into another one."""
         given, evidence = wanted.inventory.installation, find_directory_evidence(self.place, self.settings)
         expected = evidence.installation if evidence is not None else ""
         is_merge = not self.replace and stored and given not in (*stored, expected)

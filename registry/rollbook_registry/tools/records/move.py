@@ -137,7 +137,9 @@ class Mover(NamedTuple):
                     await self._check_same_installation(installations, other)
                     installations = (*(await read_identity(other.store)).installations, *installations)
                 elif evidence := read_directory_evidence(file.parent):
-                    installations = (*installations, evidence.installation)  # The loss is intended.
+                    # There is no source store, so the loss of its records is intended. Accept the existing
+                    # ID.
+                    installations = (*installations, evidence.installation)
                 changes = (await self._plan(records, other, baseline)).changes if exists else []
                 if other is not None:
                     self._make_room_for_database()

@@ -170,11 +170,12 @@ async def find_known_records(data_dir: Path) -> KnownRecords:
 
 
 def find_directory_evidence(place: str, settings: StorageSettings) -> Evidence | None:
-    """Return the evidence that applies to a place. A database with another name is not a registry's store."""
+    """Return the data directory's evidence for a place, or ``None`` for a database with a custom name."""
     if place in {"", ETCD_PLACE}:
         return read_directory_evidence(settings.data_dir)
     evidence = read_directory_evidence(Path(place).parent) if Path(place).name == RECORDS_FILE else None
-    # Someone who names the file may well mean the database from before a move.
+    # Omit the location and the time, because a user who names the file explicitly may want the database from
+    # before a move.
     return None if evidence is None else Evidence(evidence.installation, evidence.source)
 
 
@@ -228,7 +229,7 @@ def is_default_place(place: str, settings: StorageSettings) -> bool:
 
 
 def check_place_is_intended(place: str, settings: StorageSettings) -> None:
-    """Reject the default database unless a registry uses it, because it depends on the working directory."""
+    """Reject the default data directory if no registry has used it, because it is a relative path."""
     is_default = resolve_place(place, settings) != ETCD_PLACE and is_default_place(place, settings)
     if is_default and not (settings.data_dir / LOCK_FILE_NAME).exists():
         raise click.UsageError(

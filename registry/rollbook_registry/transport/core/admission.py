@@ -93,8 +93,8 @@ class AdmissionQueue(Generic[T]):
         for queue in self._queues.values():
             while queue and now - queue[0][0] > MAX_WAIT:
                 turn.turned_away.append(queue.popleft()[1])
-            # If the queue is this long, not everyone will be served. Prefer the newest clients, because they
-            # have the most time left for their handshakes.
+            # The queue is too long for every client to be served. Admit the newest clients first, because
+            # they have the most time left for their handshakes.
             take = queue.pop if queue and now - queue[0][0] > MAX_WAIT / 2 else queue.popleft
             for _ in range(min(ADMITTED_PER_TURN, len(queue)) if has_capacity else 0):
                 turn.admitted.append(take()[1])

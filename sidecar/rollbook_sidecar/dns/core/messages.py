@@ -1,8 +1,8 @@
 """Parses DNS queries and assembles responses.
 
-dnspython needs about 100 microseconds for a message, so parsed queries and encoded records are cached. A
-response joins those records in a new order each time, and copies the question from the query, which preserves
-its letter case.
+dnspython needs about 100 microseconds per message, so parsed queries and encoded records are cached. Each
+response concatenates the cached records in a new order. Its question section is copied from the query, which
+preserves the letter case.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Record(NamedTuple):
 
 
 class Query(NamedTuple):
-    """A parsed query. ``code`` and ``records`` are the response if none of the ``services`` exists.
+    """A parsed query. If none of the ``services`` exists, ``code`` and ``records`` form the response.
 
     Attributes:
         end: The offset at which the question ends.
@@ -75,9 +75,10 @@ class Query(NamedTuple):
 
 
 class RecordSet:
-    """The records of one service and type. Each response contains one group of them.
+    """The records of one service and record type, divided into groups.
 
-    A group has a share of the responses, and each of its records has a weight.
+    Each response contains a single group, which is chosen according to its share of the traffic. Within a
+    group, weights determine which record comes first.
     """
 
     def __init__(self, groups: Iterable[tuple[float, dict[Record, float]]], *, limit: int = 0) -> None:
@@ -91,7 +92,7 @@ class RecordSet:
         self._totals = list(itertools.accumulate(chances))
 
     def choose(self, rng: random.Random) -> list[Record]:
-        """Choose a group, and choose its first record by weight, because most clients use only that one."""
+        """Return the records for a response. The first is chosen by weight, as most clients use only it."""
         if not self._starts:
             return []
         ((records, first),) = rng.choices(self._starts, cum_weights=self._totals)
@@ -109,7 +110,7 @@ class Zone:
         self._parse_cached = functools.lru_cache(MAX_CACHED_QUERIES)(self._parse)
 
     def parse_query(self, data: bytes) -> Query | None:
-        """Return ``None`` for a message that must be ignored. Answering a response could start a loop."""
+        """Parse a query, or return ``None`` to ignore it. Replying to a response could cause a loop."""
         if not HEADER_BYTES <= len(data) <= EDNS_BYTES or data[2] << 8 & _QR:
             return None
         end = max(HEADER_BYTES, data.find(0, HEADER_BYTES))
@@ -129,7 +130,8 @@ class Zone:
             return query
         query = query._replace(end=HEADER_BYTES + len(name) + 4, type=question.rdtype, code=rcode.NOERROR)
         if message.edns >= 0:
-            # The high byte of the TTL extends the response code, and 1 means that the version is unknown.
+            # In an OPT record, the high byte of the TTL extends the response code. A value of 1 (BADVERS)
+            # rejects an unsupported EDNS version.
             edns = struct.pack(
                 "!xHHBxHxx", rdatatype.OPT, EDNS_BYTES, message.edns > 0, message.ednsflags & flags.DO
             )
@@ -158,7 +160,7 @@ class Zone:
     def encode_records(
         self, type_: int, eligible: Sequence[Instance], split: Sequence[Subset], *, max_addresses: int = 0
     ) -> RecordSet:
-        """Encode a service's records. Addresses have no weights, so each subset is a group of its own."""
+        """Encode a service's records. Address records have no weights, so each subset is its own group."""
         subsets = divide_traffic(split, eligible)
         if type_ == rdatatype.SRV:
             return RecordSet([(1.0, self._encode_srv_records(subsets))])
@@ -176,7 +178,7 @@ class Zone:
                 shares[instance.ip, instance.port] += subset.share * (instance.weight / total)
         records, largest = {}, max(shares.values(), default=1)
         for (host, port), share in shares.items():
-            # HAProxy divides weights by 256, so use their whole range.
+            # Scale the weights to the full range, because HAProxy divides them by 256.
             weight = max(1, round(MAX_SRV_WEIGHT * share / largest))
             records[self._encode_with_target(rdatatype.SRV, f"0 {weight} {port} ", host)] = share
         return records
@@ -222,7 +224,8 @@ class Zone:
 
 def _encode_addresses(type_: int, instances: Sequence[Instance]) -> dict[Record, float]:
     addresses = [names.parse_address(instance.ip) for instance in instances]
-    # An alias cannot coexist with addresses, so host names are used only if there is nothing else.
+    # A CNAME record cannot coexist with address records, so instances that are registered by host name are
+    # used only if no instance has an IP address.
     wanted = type_ if any(addresses) else rdatatype.CNAME
     weights: dict[Record, float] = defaultdict(float)
     for instance, address in zip(instances, addresses, strict=True):

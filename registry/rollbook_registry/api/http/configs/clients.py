@@ -302,7 +302,11 @@ def _describe_client(reported: ConfigClientState, replica: int, current_md5: str
 
 
 def _is_listed(client: ListeningClient) -> bool:
-    """Omit a pod that reads without watching, unless it has received a gray release or keeps restarting."""
+    """Return whether to list a client.
+
+    A pod that has read the configuration without watching it is listed only if it has received the ``beta``
+    release or keeps restarting.
+    """
     if client.protocol != "read":
         return True
     if client.restarts is None:

@@ -313,7 +313,8 @@ class DiagnosticsApi:
         foreign = dict.fromkeys(found for report in answered for found in report.foreign_addresses)
         callers = {ref.service_key: ref for report in answered for ref in report.spring_callers}
         problems = list({p.uid: p for report in answered for p in report.connection_problems}.values())
-        # Judge only the pods that were created while all replicas were recording connections.
+        # Check only the pods that were created after every replica had started recording connections. An
+        # older pod may have connected without being recorded.
         since = max((report and report.connected_since) or math.inf for report in reports.values())
         connected = {uid for report in answered for uid in report.connected_pods}
         problems += find_unconnected_pods(self._registry.catalog.groups, connected, since, time.time())

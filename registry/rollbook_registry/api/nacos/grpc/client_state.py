@@ -204,7 +204,8 @@ class GrpcSubscriber(Subscriber):
         peer, published = self._connection.peer, self._connection.published_entries
         if peer.is_bridge:
             return NO_SUPPORT  # A bridge restores the registered weights.
-        # Some Spring versions subscribe to their own service, which does not make them callers.
+        # A client that subscribes to its own service, as some Spring versions do, is not a caller of it, so
+        # there is nothing to warn about.
         if peer.make_query("").is_for_spring or key in published:
             return FULL_SUPPORT
         is_spring = any(is_spring_instance(entries[0].metadata) for entries in published.values())

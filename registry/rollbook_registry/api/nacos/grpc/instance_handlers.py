@@ -89,7 +89,10 @@ class NamingRequestHandlers:
         key: ServiceKey,
         instance: messages.GrpcInstance | None,
     ) -> None:
-        """Remove an instance that the application registered before its sidecar or the registry restarted."""
+        """Remove an instance that was registered on an earlier connection.
+
+        This happens if the sidecar or the registry has restarted since the application registered.
+        """
         if instance is None:
             return
         ref = None
@@ -213,7 +216,8 @@ class NamingRequestHandlers:
 
 
 def _check_can_register(connection: NacosConnection, identity: ClientIdentity) -> None:
-    # A relayed pod's instances have no owner, so `_to_ephemeral_entry` checks their addresses instead.
+    # Skip the ownership check for an ordinary relayed pod, because its instances have no owner.
+    # `_to_ephemeral_entry` checks their addresses instead.
     if connection.peer.pod is None or not connection.peer.pod.is_restricted:
         permissions.check_can_act_for_owner(identity, "")
 

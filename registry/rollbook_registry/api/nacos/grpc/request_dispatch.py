@@ -156,7 +156,8 @@ class RequestDispatcher:
         stream.identity = stream.acting_identity = identity
         if identity.role is Role.NACOS_ANONYMOUS:
             stream.acting_identity = identity._replace(name=stream.ip)
-        # A new token replaces an older one only if both carry the same permissions.
+        # Watch one token per user and set of roles. A new token replaces an earlier one only if both grant
+        # the same permissions.
         user = identity.role, identity.name, identity.provider_roles
         self._revocations.cancel(stream.watches.get(user))
         stream.watches[user] = self._revocations.watch(
@@ -167,7 +168,8 @@ class RequestDispatcher:
 
     def _end_access(self, stream: NacosStream, reason: AccessEnd) -> None:
         stream.terminate_stream(reason.value)
-        # A client that can still log in needs time to register again. The Python client takes up to 30 s.
+        # Unless access was revoked, keep the client's instances while it logs in and registers again. The
+        # Python client takes up to 30 seconds to do so.
         stream.reset_requested = reason is not AccessEnd.REVOKED
         if reason is not AccessEnd.EXPIRED and stream.connection is not None:
             log.info("nacos_access_revoked", connection=stream.connection.id, reason=reason.value)

@@ -41,10 +41,10 @@ if TYPE_CHECKING:
 log = structlog.get_logger("rollbook.nacos")
 
 DRAIN_TIMEOUT: Final = 8.0
-"""Seconds that a stopping replica waits for Java clients, whose connection attempts can take 6 seconds."""
+"""Seconds that a stopping replica waits for Java clients to move. A connection attempt can take 6 seconds."""
 
 RECONNECT_TIME: Final = 2.0
-"""Seconds that drains allow for a client to connect again after `NacosGrpcServer.shed_connections`."""
+"""Seconds that barriers wait for a client to reconnect after `NacosGrpcServer.shed_connections`."""
 
 SILENCE_CHECK_INTERVAL: Final = 1.0
 

@@ -62,9 +62,9 @@ class NacosStream:
     later streams are secondary and receive copies of its messages. A stream from another process is
     rejected (see `shared_connections`).
 
-    A client that is moved must receive either a ``ConnectResetRequest`` or the end of its stream, never both.
-    The Java SDK queues a reconnection for each, and the second one closes the connection on which it has just
-    registered. That looks like a shutdown, so its instances would be removed.
+    To move a client, the server must either send a ``ConnectResetRequest`` or end the stream, but never both.
+    The Java SDK queues a reconnection for each of them, and the second reconnection closes the connection on
+    which it has just registered. That looks like a shutdown, so its instances would be removed.
 
     Attributes:
         transport: The underlying HTTP/2 connection.
@@ -111,7 +111,7 @@ class NacosStream:
             stream.queue_payload(data)
 
     def send_unacknowledged(self, data: bytes) -> None:
-        """Send a push that does not wait for acknowledgments, and end the stream if too many pile up.
+        """Send a push without waiting for acknowledgments, and end the stream if too many are queued.
 
         The client then reconnects and receives whatever it has missed.
         """
@@ -128,7 +128,8 @@ class NacosStream:
 
     def queue_payload(self, data: bytes) -> None:
         if self.is_secondary and self._call.unsent_messages >= MAX_QUEUED_MESSAGES:
-            # On the primary stream, pushes either wait for acknowledgments or have their own limit.
+            # The primary stream needs no such limit, because its pushes either wait for acknowledgments or
+            # are limited by `send_unacknowledged`.
             self.terminate_stream(
                 f"the client is not reading its messages, and has reached the limit of {MAX_QUEUED_MESSAGES} "
                 "unread messages"
@@ -178,8 +179,8 @@ class NacosStream:
     def ask_to_move(self) -> None:
         """Make the client reconnect while this replica continues to serve. Its instances are kept.
 
-        Only the Java SDK acts on a request to reconnect. It uses this connection until the new one is ready,
-        so there is no deadline.
+        Only the Java SDK honors a request to reconnect, so the streams of other clients are terminated. The
+        Java SDK keeps using this connection until the new one is ready, so no deadline is set.
         """
         if self.connection is None or self.reset_requested:
             return

@@ -39,7 +39,7 @@ SETUP_TIMEOUT: Final = 5.0
 
 SERVER_ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 WATCH_ABILITIES: Final = SERVER_ABILITIES | {"fuzzyWatch": True}
-"""Advertised to all clients, except to configuration clients if configurations are disabled."""
+"""The abilities advertised to all clients, except configuration clients when configurations are disabled."""
 
 CONFIG_TAG_LABEL: Final = "app_Vipserver-Tag"
 """The connection label that contains the client's tag for gray releases."""
@@ -207,8 +207,9 @@ class StreamTable:
 
 def _read_grpc_peer(stream: NacosStream, setup: messages.ConnectionSetup, client_ip: str) -> GrpcPeer:
     ip, transport = stream.ip, stream.transport
-    # Unless a trusted proxy has named the client, gray releases match the address that the client reports, as
-    # in Nacos. Nothing else can tell apart the clients behind a TCP proxy, which this port usually needs.
+    # As in Nacos, gray releases match the address that the client reports, unless a trusted proxy has
+    # supplied one. This port is usually behind a TCP proxy, where the reported address is the only way to
+    # tell clients apart.
     gray_ip = ip if ip != transport.peer else client_ip or ip
     labels = setup.labels or {}
     config_client = make_config_client(gray_ip, labels.get(CONFIG_TAG_LABEL) or "")

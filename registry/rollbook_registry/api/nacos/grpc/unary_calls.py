@@ -61,7 +61,7 @@ class UnaryCalls:
         stream = self._streams.primary.get(transport)
         if stream is None or stream.connection is None or self._availability.store_reason is not None:
             return None
-        # A client usually sends the same bytes every time, which then need to be decoded only once.
+        # A client usually sends identical bytes every time, so decode a health check only if it has changed.
         if stream.health_check != (call.client_ip, data):
             if not _is_health_check_of(stream.connection.peer, call.client_ip, data):
                 return None

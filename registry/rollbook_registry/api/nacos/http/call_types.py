@@ -54,12 +54,13 @@ class NacosCall:
             The last argument is from `name_http_client`. Returns ``None`` to fall back to the regular
             handler.
         handle_form: A fast-path variant of ``handler`` for requests without Nacos-specific headers.
-        depends_on_pod: Whether the response depends on a relayed pod, which only ``handler`` knows.
+        depends_on_pod: Whether the response can depend on a relayed pod. If so, the router calls ``handler``
+            directly, because ``prepare`` has no access to the pod.
         is_public: Whether the endpoint is available without logging in. Such an endpoint must reveal
             nothing that users have stored.
         admin_only: Whether the endpoint is restricted to administrators when login is required.
-        changes_instance: Whether the call changes only the instance that it names, which a pod can do at its
-            own addresses.
+        changes_instance: Whether the call changes only the instance that it names. A relayed pod is allowed
+            to make such calls for its own addresses.
         handles_refused_logins: Whether a request without a valid login still reaches the handler, with the
             identity `REFUSED_NACOS_CLIENT`.
         max_form_bytes: The size limit for a form.

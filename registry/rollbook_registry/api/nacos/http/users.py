@@ -41,7 +41,8 @@ class UserHandlers:
         """Log in and return the token. Some clients read it from the body, and others from a header."""
         username = request.parameters.require_spring("username")
         if request.pod is not None and request.pod.identity is not None:
-            # The connection already identifies the pod, and the credentials may be those of another server.
+            # Accept any credentials, because the connection already identifies the pod, and the application
+            # may still be configured with the password for its old Nacos server.
             login = LoginResult(PLACEHOLDER_TOKEN, _POD_LOGIN_TTL, global_admin=False, username=username)
         else:
             with translate_login_problems():

@@ -385,12 +385,13 @@ class RegistrySession:
             yield
         for name in frame.services:
             if readable := [s for s in services.find_ignoring_case(*name) if self._transport.can_read(s.key)]:
-                # Two names that are in use are enough for the client to report the ambiguity.
+                # Return at most two spellings that have instances, which is enough for the client to detect
+                # that the name is ambiguous.
                 in_use = [service.key for service in readable if service.instances]
                 found += sorted(in_use)[-2:] or [readable[0].key]
                 yield
             elif children := services.find_children(*name):
-                # Check only a sample, because a group can be large, and the client may read none of it.
+                # Check only a sample, because a large group may contain no service that the client can read.
                 if any(map(self._transport.can_read, itertools.islice(children, 1000))):
                     parents.append(name)
                 yield

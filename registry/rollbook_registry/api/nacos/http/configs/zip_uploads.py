@@ -101,7 +101,7 @@ async def open_archive(data: bytes, *, group: str = "") -> ConfigArchive:
     from rollbook_common.configs.archive import ConfigArchive  # noqa: PLC0415
 
     archive = await asyncio.to_thread(ConfigArchive, data, limits=make_import_limits(), group=group)
-    # An oversized file is reported on its own, and is never unpacked.
+    # Oversized files are excluded from the total, because they are reported separately and never unpacked.
     unpacked = sum(size for size in map(archive.get_size, archive.configs) if size <= MAX_CONFIG_BYTES)
     if unpacked > max(RATIO_EXEMPT_BYTES, MAX_COMPRESSION_RATIO * len(data)):
         raise Problem(
