@@ -30,6 +30,13 @@ def _forget_logins() -> Generator[None]:
     path.unlink(missing_ok=True)
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep a quick run from importing the modules in which every test is slow."""
+    if config.option.markexpr.startswith("not slow") and collection_path.match("test_*.py"):
+        return "\npytestmark = pytest.mark.slow\n" in collection_path.read_text(encoding="utf-8") or None
+    return None
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Keep the garbage collector from repeatedly scanning the modules and tests, which are never freed."""

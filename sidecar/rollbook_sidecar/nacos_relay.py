@@ -94,7 +94,9 @@ class NacosRelay:
                         stack.callback((await asyncio.start_server(accept, host, port)).close)
                     except OSError as error:
                         if host == relay.RELAY_HOST or error.errno == errno.EADDRINUSE:
-                            reason = f"cannot listen on {host} port {port} (--nacos-port): {error.strerror}"
+                            reason = (
+                                f"cannot listen on {host} port {port} for the Nacos relay: {error.strerror}"
+                            )
                             raise OSError(reason) from None
             yield
 

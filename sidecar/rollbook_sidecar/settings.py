@@ -132,8 +132,8 @@ class SidecarSettings(SidecarTuning):
     )
     watched_servers: tuple[str, ...] = setting(
         (),
-        "Comma-separated Nacos servers, as HOST:PORT, whose use by the pod is reported even if their ports "
-        "are unusual. The webhook sets this option.",
+        "Comma-separated Nacos servers, as HOST:PORT, that use unusual ports. The sidecar reports any "
+        "connections to them. The webhook sets this option.",
         hidden=True,
     )
     namespace: str = setting(DEFAULT_NAMESPACE, "Rollbook namespace to register the application in.")

@@ -90,6 +90,7 @@ async def open_editor(registry, page, content, name="app.yaml"):
     ("name", "before", "keys", "after"),
     [
         ("app.yaml", "a:\n«b: 1\n\nc: 2\n»d: 3\n", "Tab Tab", "a:\n    b: 1\n\n    c: 2\nd: 3\n"),
+        ("app.yaml", "a:\n  «b»: 1\n", "Tab Tab Shift+Tab", "a:\n    b: 1\n"),
         ("app.yaml", "a:\n  b«: 1\n c:» 2\n", "Shift+Tab", "a:\nb: 1\nc: 2\n"),
         ("app.yaml", "a:\n  «»\nb: 1", "Shift+Tab", "a:\n\nb: 1"),
         ("app.yaml", "«»\na: 1", "Shift+Tab x", "x\na: 1"),

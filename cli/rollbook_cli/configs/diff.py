@@ -1,6 +1,6 @@
 """The ``rollbook config diff`` command, and the unified diffs that other commands print.
 
-Terminal output is colored, while redirected output remains a valid patch.
+Terminal output is colored, while a redirected diff of two versions remains a valid patch.
 """
 
 from __future__ import annotations
@@ -34,17 +34,19 @@ def format_text_diff(old: bytes, new: bytes, *, old_name: str, new_name: str) ->
     return format_diff(make_unified_diff(old, new, old_name=old_name, new_name=new_name).decode())
 
 
-def format_diff(diff: str) -> str:
+def format_diff(diff: str, *, is_patch: bool = True) -> str:
     """Format a diff, and print a note if the line endings have changed.
 
-    On a terminal, the result is colored and omits the lines that differ only in their line endings.
+    Lines that differ only in their line endings are omitted, unless the result is redirected and has to be
+    a valid patch. On a terminal, the result is also colored.
     """
     readable = _ignore_line_ends(diff)
+    if diff and not readable:
+        readable = _NO_OTHER_CHANGES
     if not sys.stdout.isatty():
-        return diff
-    diff = readable or _NO_OTHER_CHANGES * bool(diff)
+        return diff if is_patch else readable
     formatted = io.StringIO()
-    formatted.writelines(_format_line(line.removesuffix("\n")) for line in io.StringIO(diff))
+    formatted.writelines(_format_line(line.removesuffix("\n")) for line in io.StringIO(readable))
     return formatted.getvalue()
 
 
@@ -121,7 +123,7 @@ async def diff_config(
             answer = await api.fetch_text(
                 f"{config_url_path(data_id)}/diff", {name: value for name, value in query.items() if value}
             )
-            diff = format_diff(answer.body.decode())
+            diff = format_diff(answer.body.decode(), is_patch=not from_namespace)
             if diff and from_namespace and not (from_ or to):
                 await _report_missing_keys(api, data_id, (from_namespace, api.scope["namespace"]))
     except click.ClickException as error:

@@ -206,7 +206,7 @@ async def import_configs(
             _warn(f"--group does not apply to the groups in {source}: {', '.join(sorted(other_groups))}")
         for warning in sorted(archive.notes):
             _warn(warning)
-        for name, reason in archive.losses:
+        for name, reason in archive.losses + archive.documents:
             _warn(f"skipping {name}: {reason}")
         planned = await _plan_imports(api, readable, skip_existing=skip_existing)
         if planned:

@@ -51,7 +51,11 @@ async def search_configs(api: ApiClient, text: str, output: str, *, all_namespac
         query["group"] = api.scope["group"]
     matches = await _fetch_matches(api, query)
     titles = await fetch_titles(api)
-    place = "" if all_namespaces else f" in namespace {await describe_namespace(api)}. Use -A to search all"
+    place = (
+        ""
+        if all_namespaces
+        else f" in namespace {await describe_namespace(api)}. Use -A to search all namespaces"
+    )
     print_result(
         output,
         msgspec.to_builtins(matches),
@@ -77,6 +81,8 @@ async def _fetch_matches(api: ApiClient, query: dict[str, str]) -> list[ConfigMa
             raise click.ClickException("this server is a sidecar, or a registry too old to search") from None
         matches += page.matches
         unsearched += page.unsearched
+        for name in page.unparsed:
+            click.echo(f"Warning: {name} may define this key, but it has a syntax error", err=True)
         if not page.next:
             break
         query = query | {"after": page.next}

@@ -189,7 +189,7 @@ def check_webhook(configuration: dict[str, Any], workloads: list[dict[str, Any]]
             (
                 "The operator still registers pods without a sidecar. Recreate them after the webhook "
                 "recovers. Pods with configuration files or Nacos clients are rejected (see "
-                " webhook.configsFailurePolicy)."
+                "webhook.configsFailurePolicy)."
             ),
         )
     return "ok", f"webhook {name}", "the CA bundle is set and at least one pod is ready", ""

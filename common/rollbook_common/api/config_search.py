@@ -30,9 +30,11 @@ class ConfigMatches(msgspec.Struct, kw_only=True):
 
     A page also ends after a few seconds, so it can be empty. The search is complete only when `next` is
     empty; until then, pass it as the `after` parameter. `unsearched` counts the configurations whose content
-    could not be searched because a client has encrypted it.
+    could not be searched because a client has encrypted it. `unparsed` names the configurations that may
+    define the key but have a syntax error.
     """
 
     matches: list[ConfigMatch] = []
     next: str = ""
     unsearched: int = 0
+    unparsed: list[str] = []

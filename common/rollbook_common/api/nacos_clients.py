@@ -104,7 +104,7 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
             10 minutes. Only administrators receive the reason for a denial.
         other_servers: The annotated pods that currently connect to another Nacos server.
         connected_pods: The UIDs of the pods that have connected. Only replicas exchange this field.
-        connected_since: The Unix time from which ``connected_pods`` is complete, if it is.
+        connected_since: The Unix time since which all connections have been recorded, if that is known.
         missing_replicas: The replicas that did not respond or are too old to report their clients.
     """
 

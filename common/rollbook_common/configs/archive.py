@@ -5,7 +5,7 @@ current format, or ``.meta.yml`` in the legacy format, which records only applic
 
 Opening an archive accounts for every file and every metadata value: each one either becomes part of a
 configuration or is listed as a loss, with a reason. The only exception is clutter that operating systems and
-tools leave behind, and documentation, which is mentioned in a note. Content is read on demand, one file at a
+tools leave behind, and documentation, which is listed separately. Content is read on demand, one file at a
 time, and nothing is extracted to disk.
 
 The metadata module is imported on first use, because loading PyYAML would slow down every CLI command.
@@ -130,6 +130,7 @@ class ConfigArchive:
     Attributes:
         configs: the configurations, in the order of the metadata and then of the archive.
         losses: the files and metadata values that cannot be imported.
+        documents: the files that are skipped on purpose, such as a README.
         notes: assumptions that the user should check.
 
     Raises:
@@ -147,6 +148,7 @@ class ConfigArchive:
     ) -> None:
         self._limits = limits
         self.losses: list[Loss] = []
+        self.documents: list[Loss] = []
         self.notes: set[str] = set()
 
         listed = self._list_files(
@@ -263,7 +265,7 @@ class ConfigArchive:
         if len(parts) == 1 and self._group:
             parts.insert(0, self._group)
         if is_documentation(name):
-            self.notes.add(f"{file.name} is not imported, because it looks like documentation")
+            self.documents.append(Loss(file.name, "it looks like documentation"))
         elif file.fault:
             self._lose(file.name, file.fault)
         elif file.is_hidden:

@@ -6,6 +6,7 @@ indexes are omitted, so that the order of a list makes no difference: ``routes[3
 
 from __future__ import annotations
 
+import bisect
 import json
 import re
 from dataclasses import dataclass
@@ -23,7 +24,10 @@ MAX_TOTAL_LENGTH: Final = 8_000_000
 """Limits the combined length of all names. Nesting and aliases can make it far exceed that of the content."""
 
 _KEY_OVERHEAD: Final = 40
-_IGNORED: Final = re.compile(r"[-_]|\[\d*\]")
+_INDEX: Final = re.compile(r"\[\d*\]")
+_DOCUMENT_START: Final = re.compile(r"^[#!]?---(?!\S)", re.MULTILINE)
+_PROFILE_KEYS: Final = frozenset({"spring.config.activate.onprofile", "spring.profiles"})
+_PROFILE_NAME: Final = re.compile(r"""[ \t:="'\[]*([\w.-]{0,64})""")
 _PROPERTY_NAME: Final = re.compile(r"(?:[^=:\s\\]|\\.)*+")
 
 
@@ -38,7 +42,7 @@ class Key(NamedTuple):
 
 def relax_name(name: str) -> str:
     """Return a form in which all spellings of a name are equal."""
-    return _IGNORED.sub("", name).lower()
+    return (_INDEX.sub("", name) if "[" in name else name).replace("-", "").replace("_", "").lower()
 
 
 def iter_keys(text: str, config_type: str) -> Iterator[Key]:
@@ -57,13 +61,25 @@ def iter_keys(text: str, config_type: str) -> Iterator[Key]:
 
 
 def list_settings(content: bytes, config_type: str) -> dict[str, tuple[str, str]]:
-    """Return the keys that have a value, as a map from relaxed name to (full name, last part as written)."""
+    """Return the keys that have values, by relaxed name. Each has its full name and its last part as written.
+
+    If a document applies only to a Spring profile, the names of its keys end with that profile.
+    """
     text = normalize_content(content.decode(), config_type)
     keys = list(iter_keys(text, config_type))
     parents = {key.parent for key in keys}
-    return {
-        relax_name(key.name): (key.name, text[key.start : key.end]) for key in keys if key.name not in parents
-    }
+    starts = [found.start() for found in _DOCUMENT_START.finditer(text)]
+    suffixes: dict[int, str] = {}
+    for key in keys:
+        value = _PROFILE_NAME.match(text, key.end) if relax_name(key.name) in _PROFILE_KEYS else None
+        if value and value[1]:
+            suffixes[bisect.bisect(starts, key.start)] = f" (profile {value[1]})"
+    settings = {}
+    for key in keys:
+        if key.name not in parents:
+            name = key.name + suffixes.get(bisect.bisect(starts, key.start), "")
+            settings[relax_name(name)] = name, text[key.start : key.end]
+    return settings
 
 
 def _make_key(parent: str, part: str, start: int, end: int) -> Key:

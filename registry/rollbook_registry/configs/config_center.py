@@ -70,7 +70,11 @@ def _check_dubbo_quota(catalog: ConfigCatalog, settings: ConfigSettings) -> None
         (catalog.dubbo_bytes, settings.max_config_bytes, "--max-config-bytes"),
     ):
         if 2 * used >= limit:
-            raise over_limit("Dubbo's metadata already takes up half of the configuration limit", flag, limit)
+            raise over_limit(
+                "Dubbo metadata already uses half of the limit; raise the limit, or grant access with a role",
+                flag,
+                limit,
+            )
 
 
 class ConfigCenter:

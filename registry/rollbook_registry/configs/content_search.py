@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
+from rollbook.parsers.findings import ContentError
 from rollbook.patterns import compile_wildcards
 from rollbook_common.api.config_search import ConfigMatch, ConfigMatches
 from rollbook_common.program.pacing import paced, run_paced
@@ -46,7 +47,11 @@ class ContentSearch:
             deadline = time.monotonic() + PAGE_SECONDS
             async for cursor, is_named, config in paced(candidates):
                 is_encrypted = bool(config.record.encrypted_data_key)
-                lines = [] if is_encrypted else await self._find_lines(term, config)
+                try:
+                    lines = [] if is_encrypted else await self._find_lines(term, config)
+                except ContentError:
+                    lines = []
+                    page.unparsed.append(str(config.key.config))
                 if lines or is_named:
                     if len(page.matches) == limit:
                         page.next = after

@@ -188,6 +188,8 @@ http("GET /configs", "pattern too long", {"search": "a*" * 257}, expected="^400.
 http("GET /configs", "slowest substring", {"text": "a" * 50 + "b" + "a" * 48})
 http("GET /configs", "200 grants", user="bob")
 http("GET /configs", "no role", {"search": SLOW_DATA_ID}, user="ann", expected="^403", quick=True)
+http("GET /config-search", "everything matches", {"text": "a"})
+http("GET /config-search", "key", {"text": "a.a"}, quick=True)
 http("GET /config-{proposals,rollouts}")
 http("POST /config-rollouts", "not the operator", body=lambda: "[" * MIB, user="ann", expected="^403")
 http("GET /configs/{dataId}{,/history,/gray,/clients}")

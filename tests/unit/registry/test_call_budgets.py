@@ -34,7 +34,7 @@ BUDGETS = {
     "nacos_grpc": {
         "registration": 250,
         "heartbeat": 56,
-        "lookup": 115,
+        "lookup": 105,
         "deregistration": 215,
         "publish": 365,
     },

@@ -55,6 +55,7 @@ class SqlDump:
         script = _run_script(file)
         rows = _choose_database(script)
         self.losses: list[Loss] = []
+        self.documents: list[Loss] = []
         if script.reader.awaits_footer:
             self.losses.append(
                 Loss("the rest of the dump", "'-- Dump completed' is missing, so it may be truncated")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import itertools
 from typing import TYPE_CHECKING, Final
 
 from rollbook.parsers.findings import ContentError, normalize_content
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.secret_masking import Span
 
 _CONTEXT_BYTES: Final = 80
+_PARSERS: Final = {name: name for name in KEYED_TYPES} | {"text": "yaml"}
+"""A data ID often has no extension, and then only the application knows that the content is YAML."""
 
 
 class SearchTerm:
@@ -32,7 +34,7 @@ class SearchTerm:
         return self._text in lowercase or self._may_define_key(lowercase, config_type)
 
     def _may_define_key(self, lowercase: bytes, config_type: str) -> bool:
-        if not self._key or config_type not in KEYED_TYPES:
+        if not self._key or config_type not in _PARSERS:
             return False
         relaxed = lowercase.translate(None, b"-_")
         return all(part in relaxed for part in self._key_parts)
@@ -41,6 +43,9 @@ class SearchTerm:
         """Return the first match in each of up to ``limit`` lines.
 
         The real content is searched, so a secret can be found, but it is masked in the result.
+
+        Raises:
+            ContentError: nothing matches before a syntax error, which may hide the key.
         """
         text = normalize_content(content.decode(), "text")
         content = text.encode()
@@ -49,9 +54,13 @@ class SearchTerm:
         searches = [self._find_text(lowercase)]
         if self._may_define_key(lowercase, config_type):
             searches.append(self._find_key(text, config_type))
-        for search in searches:
-            for _, (start, end) in zip(range(limit), search, strict=False):
-                found.setdefault(content.count(b"\n", 0, start) + 1, (start, end))
+        try:
+            for search in searches:
+                for start, end in itertools.islice(search, limit):
+                    found.setdefault(content.count(b"\n", 0, start) + 1, (start, end))
+        except ContentError:
+            if not found and config_type in KEYED_TYPES:
+                raise
         secrets = list(find_secrets(content, config_type)) if found else []
         return [_make_excerpt(content, line, found[line], secrets) for line in sorted(found)[:limit]]
 
@@ -62,11 +71,10 @@ class SearchTerm:
             position = lowercase.find(b"\n", start) + 1 or len(lowercase)
 
     def _find_key(self, text: str, config_type: str) -> Iterator[Span]:
-        with contextlib.suppress(ContentError):  # The keys before a syntax error can still be found.
-            for key in iter_keys(text, config_type):
-                # If a parent matches, it is reported instead of all the keys that it contains.
-                if self._key in relax_name(key.name) and self._key not in relax_name(key.parent):
-                    yield len(text[: key.start].encode()), len(text[: key.end].encode())
+        for key in iter_keys(text, _PARSERS[config_type]):
+            # If a parent matches, it is reported instead of all the keys that it contains.
+            if self._key in relax_name(key.name) and self._key not in relax_name(key.parent):
+                yield len(text[: key.start].encode()), len(text[: key.end].encode())
 
 
 def _make_excerpt(content: bytes, line: int, match: Span, secrets: list[Span]) -> MatchingLine:

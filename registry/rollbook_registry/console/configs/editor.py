@@ -140,7 +140,7 @@ class Draft(NamedTuple):
             if marker in self.content and marker not in published:
                 line = self.content.count(b"\n", 0, self.content.index(marker)) + 1
                 message = gettext(
-                    "both changes affect these lines. Keep the right ones, and delete the markers"
+                    "both changes affect these lines. Keep the correct lines, and delete the markers"
                 )
                 return [Finding(line, 1, message)]
         return []

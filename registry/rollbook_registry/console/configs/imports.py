@@ -256,7 +256,9 @@ class ConfigImport:
             else:
                 published, problem = await self._publish(request, archive, taken)
                 if problem is None:
-                    skipped = len(archive.losses) + sum(bool(config.refusal) for config in configs)
+                    skipped = len(archive.losses + archive.documents) + sum(
+                        bool(config.refusal) for config in configs
+                    )
                     return self._report_success(request, namespace, len(published), skipped)
                 configs = await self._compare_all(request, namespace, archive)
         preview = await asyncio.to_thread(_make_preview, archive, configs, notes, data)
@@ -391,7 +393,7 @@ def _make_preview(
     publishable = [config for config in configs if not config.refusal]
     refused = [config for config in configs if config.refusal]
     skipped: list[tuple[str, str | Phrase]] = [
-        *archive.losses[:MAX_LISTED],
+        *(archive.losses + archive.documents)[:MAX_LISTED],
         *((c.name, c.refusal) for c in refused[:MAX_LISTED]),
     ]
     return ImportPreview(
@@ -399,7 +401,7 @@ def _make_preview(
         publishable=len(publishable),
         step_count=len(list(split_into_batches(publishable, MAX_WRITES, ImportedConfig.measure_write))),
         skipped=[(name[:_MAX_SHOWN_NAME_LENGTH], reason) for name, reason in skipped[:MAX_LISTED]],
-        skipped_count=len(archive.losses) + len(refused),
+        skipped_count=len(archive.losses + archive.documents) + len(refused),
         notes=[*notes, *sorted(archive.notes)],
         digest=_compute_digest(configs),
         embedded_file=base64.b64encode(data).decode() if len(data) <= MAX_EMBEDDED_BYTES else "",

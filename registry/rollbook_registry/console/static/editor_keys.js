@@ -5,8 +5,8 @@ const text = document.getElementById("text");
 const COMMENTS = { xml: ["<!--", "-->"], html: ["<!--", "-->"], json: null };
 const getType = () => text.form.elements.type.value;
 
-/** Returns one level of indentation, as the content uses it. */
-const findIndent = () => text.value.match(/^(\t| {4}| {2})(?=\S)/m)?.[1] ?? "  ";
+/** One level of indentation, as the content used it when the page was opened. */
+const INDENT = ["  ", "    ", "\t"].find((unit) => new RegExp(`^${unit}[^\\s#]`, "m").test(text.value)) ?? "  ";
 
 /** execCommand is deprecated, but it is the only way to change the text that preserves the undo history. */
 const insert = (value) => document.execCommand(value ? "insertText" : "delete", false, value);
@@ -29,13 +29,12 @@ function changeLines(change) {
 }
 
 function indent() {
-  const unit = findIndent();
-  if (text.selectionStart === text.selectionEnd) insert(unit);
-  else changeLines((lines) => lines.map((line) => line && unit + line));
+  if (text.selectionStart === text.selectionEnd) insert(INDENT);
+  else changeLines((lines) => lines.map((line) => line && INDENT + line));
 }
 
 function outdent() {
-  const level = new RegExp(`^(\t| {1,${findIndent().replace("\t", "    ").length}})`);
+  const level = new RegExp(`^(\t| {1,${INDENT.replace("\t", "    ").length}})`);
   changeLines((lines) => lines.map((line) => line.replace(level, "")));
 }
 
@@ -46,7 +45,7 @@ function startLine() {
   // The keys of a list item line up with its first key.
   if (isYaml && /^\s*- +\S+:(\s|$)/.test(line)) margin = " ".repeat(line.match(/^\s*- +/)[0].length);
   const opensBlock = /[[{]\s*$/.test(line) || (isYaml && /:(\s+[|>][+-]?)?\s*$/.test(line));
-  insert(`\n${margin}${opensBlock && !/^\s*#/.test(line) ? findIndent() : ""}`);
+  insert(`\n${margin}${opensBlock && !/^\s*#/.test(line) ? INDENT : ""}`);
 }
 
 function toggleComments() {

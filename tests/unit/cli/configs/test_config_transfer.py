@@ -102,7 +102,7 @@ async def test_a_readme_beside_the_exported_folders_is_skipped(registry, run, tm
     (tmp_path / "all.zip").write_bytes(make_zip({readme: "# Export", "export/G/a.yaml": "a: 1"}))
     shutil.unpack_archive(tmp_path / "all.zip", tmp_path / "all")
     status, errors = await run("import", tmp_path / source, "--yes")
-    assert (status, list(stored(registry)), f"{readme} is not imported" in errors) == (0, ["G/a.yaml"], True)
+    assert (status, list(stored(registry)), f"skipping {readme}: " in errors) == (0, ["G/a.yaml"], True)
 
 
 async def test_every_file_in_a_directory_is_imported_or_reported(registry, run, tmp_path):

@@ -8,8 +8,6 @@ import shutil
 import pytest
 from tests.support.console.spring_configs import PASSWORD, PROD, TEST, fill_with_environments
 
-from rollbook_cli.configs import diff
-
 pytestmark = pytest.mark.slow
 
 
@@ -49,9 +47,7 @@ async def test_diff_lists_missing_keys_and_mentions_line_endings(run, registry):
         "Note: the line endings change from CRLF to LF.",
         f"Key only in {TEST}: spring.redis.timeout",
     ]
-    # Redirected output is an exact patch, whereas a terminal shows only the line that differs.
-    shown = diff._ignore_line_ends(result.stdout_bytes.decode()).splitlines()[2:]
-    assert [line for line in shown if line[0] in "+-"] == ["-    timeout: 3s"]
+    assert [line for line in result.stdout.splitlines()[2:] if line[0] in "+-"] == ["-    timeout: 3s"]
 
 
 @pytest.mark.parametrize("is_zipped", [False, True])
@@ -60,7 +56,7 @@ async def test_import_puts_folders_of_services_into_the_given_group(run, tmp_pat
     if is_zipped:
         source = shutil.make_archive(tmp_path / "in", "zip", source)
     result = await run("config", "import", source, "--group", "DEFAULT_GROUP", "-y")
-    assert "README.md is not imported" in result.stderr
+    assert "skipping README.md" in result.stderr
     assert await list_names(run) == ["DEFAULT_GROUP/orders.yaml", "DEFAULT_GROUP/stock.yaml"]
 
 

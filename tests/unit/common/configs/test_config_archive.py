@@ -128,8 +128,7 @@ def test_files_beside_the_group_folders_are_skipped(folder, others):
     files = dict.fromkeys([*others, f"{folder}G/a.yaml", f"{folder}H/prompt.md"], "1")
     archive = ConfigArchive(make_zip(files), group="DEFAULT_GROUP")
     assert [config.name for config in archive.configs] == ["G/a.yaml", "H/prompt.md"]
-    reported = [loss.name for loss in archive.losses] + [note.split()[0] for note in archive.notes]
-    assert sorted(reported) == sorted(others)
+    assert sorted(loss.name for loss in archive.losses + archive.documents) == sorted(others)
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,16 @@ def test_format_order_and_spelling_make_no_difference(config_type, content):
     }
 
 
+def test_each_spring_profile_has_its_own_keys():
+    content = b"x: 1\n---\nx: 2\nspring.config.activate.on-profile: 'prod'\n---\nspring.profiles.active: a\n"
+    assert [name for name, _ in list_settings(content, "yaml").values()] == [
+        "x",
+        "x (profile prod)",
+        "spring.config.activate.on-profile (profile prod)",
+        "spring.profiles.active",
+    ]
+
+
 def test_an_alias_repeats_the_keys_of_its_anchor():
     content = b"a: &base {x: {y: 1}}\nb:\n  <<: *base\n  z: 2\nc: *base\n"
     assert list(list_settings(content, "yaml")) == ["a.x.y", "b.x.y", "b.z", "c.x.y"]

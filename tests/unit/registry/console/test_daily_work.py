@@ -126,6 +126,7 @@ async def search(registry, text, **options):
         ("a.yml", "spring:\n  redis: 1\nmail:\n  host: x\n", "spring.redis.host", []),
         ("a.yml", "a:\n  max-size: 1\nb: @x@\n", "a.maxSize", [(2, "", "max-size", ": 1")]),
         ("a.yml", "a: {b: 1}\n---\nc: ${a.b}", "a.b", [(1, "a: {", "b", ": 1}"), (3, "c: ${", "a.b", "}")]),
+        ("no-extension", "a:\n  b: 1\n", "a.b", [(2, "", "b", ": 1")]),
         ("a.json", '{"pwd":"x","a":{"b":1}}', "a.b", [(1, '{"pwd":"••••••","a":{"', "b", '":1}}')]),
         ("a.properties", "a[0].max_size=1", "a.max-size", [(1, "", "a[0].max_size", "=1")]),
         ("a.properties", "password=hunter2", "nter", [(1, "password=", "••••••", "")]),
@@ -135,6 +136,12 @@ async def test_a_search_finds_keys_and_secrets(registry, name, content, text, ex
     await put(registry, content, name)
     lines = [tuple(line.values()) for match in await search(registry, text) for line in match["lines"]]
     assert lines == expected
+
+
+async def test_a_search_names_the_files_that_it_cannot_parse(registry, ann):
+    await put(registry, "spring:\n  profiles: @active@\n  redis:\n    host: a\n")
+    page = await ann.open("/console/search?q=spring.redis.host")
+    assert f'have a syntax error: <a href="{APP}">' in page
 
 
 async def test_a_search_covers_only_readable_configurations(start):

@@ -31,7 +31,7 @@ def find_marks(old, new, config_type="text", **options):
         ("size: 100", "size: 1000", [[], ["0"]]),
         ("text: a &amp; <b> 字", "text: a &amp; <i> 字", [["b"], ["i"]]),
         ("text: abc", "text: a<script>bc", [[], ["<script>"]]),
-        ("port: 1", "port: 1\r", [[], ["\N{SYMBOL FOR CARRIAGE RETURN}"]]),
+        ("a: 1\nport: 1", "a: 1\nport: 1\r", [[], ["\N{SYMBOL FOR CARRIAGE RETURN}"]]),
         ("first", "other line", [[], []]),
     ],
 )

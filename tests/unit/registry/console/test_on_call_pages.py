@@ -154,10 +154,10 @@ async def test_drift_is_reported_only_with_an_operator(registry):
 
 async def test_configurations_appear_in_recent_changes_without_their_secrets(registry):
     await publish(registry, "db.yaml?note=Move+to+%3Cfra%3E", "port: 1\nhost: <db-7>\npassword: hunter2\n")
-    assert "<small>Line 2:</small> <code>host: &lt;db-7&gt;</code>" in await read(
+    assert "Line 2:</a></small> <code>host: &lt;<mark>db-7</mark>&gt;</code>" in await read(
         registry, "/console/search?q=db-7"
     )
-    assert "No results" in await read(registry, "/console/search?q=hunter2")
+    assert "hunter2" not in await read(registry, "/console/search?q=hunter")
     assert "<q>Move to &lt;fra&gt;</q>" in await read(registry, "/")
 
 

@@ -47,8 +47,8 @@ async def test_document_describes_exactly_the_served_routes(registry, descriptio
         (resource.canonical, route.method.lower())
         for resource in registry.server.application.router.resources()
         for route in resource
-        # The document covers neither the Nacos API nor the console.
-        if route.method not in {"HEAD", "*"} and not resource.canonical.startswith("/nacos")
+        # The document does not cover the Nacos API, its relay, or the console.
+        if route.method not in {"HEAD", "*"} and not resource.canonical.startswith(("/nacos", "/relay"))
     }
     assert served == {(path, method) for path, method, _ in operations(description)}
 

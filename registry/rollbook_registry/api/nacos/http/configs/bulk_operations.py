@@ -236,7 +236,7 @@ class ConfigTransferHandlers:
             )
         archive = await open_archive(files["file"])
         report = _Report()
-        report.unrecognized, report.warnings = archive.losses, sorted(archive.notes)
+        report.unrecognized, report.warnings = archive.losses + archive.documents, sorted(archive.notes)
         await self._publish_all(request, _iter_new_configs(archive, namespace), policy, report)
         return report
 
