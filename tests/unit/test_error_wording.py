@@ -44,6 +44,7 @@ def test_no_code_matches_on_error_message_text(nodes):
     assert [place for place, node in nodes if is_search(node) and MESSAGE.search(ast.unparse(node))] == []
 
 
+@pytest.mark.slow
 def test_rejection_that_mentions_a_flag_sets_the_setting_field(nodes):
     missing = [
         place

@@ -278,6 +278,7 @@ def test_unknown_field_is_ignored_at_any_depth(name):
     assert read(write(add_unknown_fields)) == sample
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "type_", "field"),
     [

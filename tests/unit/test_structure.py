@@ -42,6 +42,7 @@ def test_every_package_is_covered_by_the_contracts(contracts, package):
     assert contracts[f"importlinter:contract:{package}"].getboolean("exhaustive")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", ["architecture", "replication"])
 def test_the_developer_pages_name_only_files_that_exist(page):
     text = (ROOT / "docs" / "development" / f"{page}.md").read_text()

@@ -32,6 +32,8 @@ from rollbook_common.nacos_client.listings import RemoteServer
 from rollbook_registry.api.nacos.grpc import request_dispatch
 from rollbook_registry.api.nacos.grpc.errors import make_error_response
 
+pytestmark = pytest.mark.slow
+
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 STOCK = ServiceKey("public", "SHOP", "stock")
 CONFIG = ConfigKey("public", "SHOP", "orders.yaml")
@@ -87,7 +89,6 @@ async def remote(fake_nacos, open_remote):
 # --- against Rollbook --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_batches_replace_instances_and_reach_subscribers(open_rollbook, monkeypatch):
     # After a stall, the registry would keep the instances of a closed connection until they expire.
     monkeypatch.setattr("rollbook_registry.api.nacos.grpc.silent_clients.STALL_THRESHOLD", math.inf)
@@ -139,7 +140,6 @@ async def test_a_push_is_attributed_to_the_right_namespace(open_rollbook):
     await until(lambda: lists == {ORDERS: [1], other: [2]})
 
 
-@pytest.mark.slow
 async def test_requests_beyond_the_stream_and_flow_control_limits_succeed(open_rollbook):
     remote = await open_rollbook()
     link = await remote.connect("naming")
@@ -152,7 +152,6 @@ async def test_requests_beyond_the_stream_and_flow_control_limits_succeed(open_r
     assert set(await remote.list_services("public")) == {STOCK, *keys}
 
 
-@pytest.mark.slow
 async def test_configurations_are_written_listed_and_watched(open_rollbook):
     remote, changes = await open_rollbook(), []
     link = await remote.connect("config", on_config=changes.append)
@@ -173,7 +172,6 @@ async def test_configurations_are_written_listed_and_watched(open_rollbook):
     assert not await remote.list_configs("public")
 
 
-@pytest.mark.slow
 async def test_logging_in_to_rollbook(start, open_rollbook):  # noqa: F811
     registry = await start_with_users(lambda **given: start(nacos_grpc=True, grpc_port=free_port(), **given))
     denial = await failure_of((await open_rollbook(registry)).list_services("public"))
@@ -184,7 +182,6 @@ async def test_logging_in_to_rollbook(start, open_rollbook):  # noqa: F811
     assert await remote.list_services("public") == [ORDERS]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tls", [True], indirect=True)
 async def test_tls_verifies_both_ports(start, open_rollbook, open_remote, tls):  # noqa: F811
     registry = await start(nacos_grpc=True, grpc_port=free_port())
@@ -323,7 +320,6 @@ async def test_client_detection_is_answered_and_an_invalid_push_is_ignored(fake_
     await link.subscribe(ORDERS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("signal", ["ConnectReset", "GOAWAY"])
 async def test_instances_outlast_a_request_to_reconnect(fake_nacos, remote, signal, monkeypatch):
     monkeypatch.setattr(channel, "HANDOVER_TIME", 1.0)
@@ -358,7 +354,6 @@ async def test_an_older_list_never_follows_a_newer_one(fake_nacos, remote):
     assert [ports_of(found.instances) for found in pushes] == [[50], [60]]
 
 
-@pytest.mark.slow
 async def test_rejected_requests_leave_the_connection_usable(fake_nacos, remote, monkeypatch):
     monkeypatch.setattr(connection, "RATE_LIMIT_DELAYS", (0.001, 0.001))
     link = await remote.connect("naming")
@@ -373,7 +368,6 @@ async def test_rejected_requests_leave_the_connection_usable(fake_nacos, remote,
     assert ports_of(fake_nacos.instances(ORDERS)) == [2]
 
 
-@pytest.mark.slow
 async def test_both_replicas_can_delete_a_configuration_in_nacos_3(fake_nacos, remote):
     fake_nacos.version = 3
     fake_nacos.publish(CONFIG, "text")
@@ -393,7 +387,6 @@ async def test_instances_are_deregistered_if_batches_only_add(fake_nacos, remote
 # --- logging in --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_a_revoked_token_is_replaced_with_a_single_login(fake_nacos, open_remote):
     fake_nacos.password = "first"
     remote = await open_remote(fake_nacos.address, credentials="nacos:first")
@@ -404,7 +397,6 @@ async def test_a_revoked_token_is_replaced_with_a_single_login(fake_nacos, open_
         assert fake_nacos.requests[LOGIN] == logins
 
 
-@pytest.mark.slow
 async def test_a_token_is_renewed_before_it_expires(fake_nacos, open_remote):
     fake_nacos.token_ttl = 1
     remote = await open_remote(fake_nacos.address, credentials="nacos:any")

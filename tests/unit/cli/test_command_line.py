@@ -259,6 +259,7 @@ async def test_get_lists_all_groups_and_optionally_all_namespaces(populated_url)
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("single_requests", [50, 0], ids=["by service", "by namespace"])
 async def test_instances_are_filtered_by_pattern_selector_and_health(
     populated_url, monkeypatch, single_requests

@@ -20,6 +20,8 @@ from rollbook_cli.connection.connection_errors import LOG_IN, explain_connection
 from rollbook_cli.diagnose import version
 from rollbook_cli.services import register_and_run_app as running_instance
 
+pytestmark = pytest.mark.slow
+
 
 async def fail(cli, at, *options):
     text = (await cli("get", "--at", at, *options, status=1)).stderr

@@ -23,6 +23,7 @@ def walk(command, *path):
         yield from walk(child, *path, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 @pytest.mark.parametrize("width", [50, 80])
 def test_short_help_option_prints_complete_summaries(program, width):

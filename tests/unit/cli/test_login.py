@@ -22,6 +22,8 @@ from rollbook_cli.connection.context_file import SavedContext, edit_contexts, ge
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "correct hörse&=+"
 
 
@@ -42,7 +44,6 @@ def test_contexts_file_is_isolated_during_tests():
     assert get_contexts_path().parent.name.startswith("rollbook-contexts-")
 
 
-@pytest.mark.slow
 async def test_login_saves_a_private_token_until_logout(cli, secured):
     await cli("login", secured.url, status=2)
     failed = await log_in(cli, secured.url, "-u", "root", password="wrong", status=1)
@@ -61,7 +62,6 @@ async def test_login_saves_a_private_token_until_logout(cli, secured):
     assert "renew it with `rollbook login`" in (await cli("user", "get", status=1)).stderr
 
 
-@pytest.mark.slow
 async def test_user_logout_revokes_tokens_but_keeps_the_password(cli, secured):
     await log_in(cli, secured.url, "-u", "root")
     assert "Similar names: root" in (await cli("user", "logout", "rooot", status=1)).stderr
@@ -73,7 +73,6 @@ async def test_user_logout_revokes_tokens_but_keeps_the_password(cli, secured):
     await cli("user", "get")
 
 
-@pytest.mark.slow
 async def test_login_prompts_on_a_terminal(secured):
     async with TerminalProcess(sys.executable, "-m", "rollbook_cli", "login", secured.url) as terminal:
         await terminal.shows("Username:")
@@ -124,7 +123,6 @@ async def test_redirects_carry_no_credentials_to_another_address(cli):
     assert seen == [(None, b"")]
 
 
-@pytest.mark.slow
 async def test_register_uses_the_saved_login(cli, secured):
     await log_in(cli, secured.url, "-u", "root")
     check = (sys.executable, "-m", "rollbook_cli", "get", "orders")
@@ -144,7 +142,6 @@ async def test_token_file_takes_precedence_and_is_saved_by_path(cli, secured, tm
     assert "correct" not in get_contexts_path().read_text()
 
 
-@pytest.mark.slow
 async def test_contexts_are_listed_selected_and_deleted(cli, start, tmp_path):
     authority = Authority(tmp_path)
     first, second = await start(), await start(data_dir=tmp_path / "second", **authority.settings())
@@ -199,7 +196,6 @@ def test_concurrent_and_failed_writes_lose_nothing(monkeypatch):
     assert [*Path(get_contexts_path().parent).iterdir()] == [get_contexts_path()]
 
 
-@pytest.mark.slow
 async def test_whoami_reports_the_identity_that_the_registry_verified(cli, secured):
     assert "rollbook login" in (await cli("whoami", "--at", secured.url, status=1)).stderr
     await log_in(cli, secured.url, "-u", "root", "--context", "prod")
@@ -217,7 +213,6 @@ async def test_whoami_says_that_authentication_is_off(cli, registry):
     assert "authentication is off" in (await cli("whoami", "--at", registry.url)).stdout
 
 
-@pytest.mark.slow
 async def test_context_namespace_changes_without_another_login(cli, secured):
     await log_in(cli, secured.url, "-u", "root", "--context", "prod")
     await cli("namespace", "set", "n1", "--title", "shop")

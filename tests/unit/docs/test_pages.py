@@ -170,6 +170,7 @@ def test_user_pages_are_run_and_developer_pages_are_not():
     assert {"CONTRIBUTING.md", "SECURITY.md", "docs/development/testing.md"} <= {*PAGES} - {*RUNNABLE_PAGES}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", blocks_in("console", "sh"))
 def test_commands_refer_to_things_that_exist(block):
     """Check programs, flags, make targets, extras, files and modules, even in commands that are not run."""

@@ -28,6 +28,7 @@ def test_the_page_is_current(page):
         pytest.fail("The page is outdated. Run `make reference`.")
 
 
+@pytest.mark.slow
 def test_every_metric_alert_and_setting_has_a_row():
     rows = {name for page in PAGES for name in re.findall(r"^\| `(.*?)`", page.read_text(), re.MULTILINE)}
     groups = yaml.safe_load((CHART / "files/alerts.yaml").read_text())["groups"]

@@ -214,6 +214,7 @@ async def session(registry):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", [http, nacos_http, nacos_grpc, session])
 @pytest.mark.parametrize("stall", [0, pytest.param(1.1, marks=pytest.mark.thorough)])
 async def test_frequent_operations_stay_within_their_call_budgets(counter, start, monkeypatch, api, stall):

@@ -15,6 +15,8 @@ from tests.support.registry.servers import until
 from rollbook import Client, Entry, Problem, events, timeouts
 from rollbook.patterns import Pattern
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT = 20.0
 
 
@@ -84,7 +86,6 @@ async def restart_registry(start, registry, directory, **settings):
     return await start(**ports, data_dir=directory, **settings)
 
 
-@pytest.mark.slow
 async def test_subscription_rejected_on_reconnect_keeps_its_list_and_is_retried(
     start, tmp_path, monkeypatch, caplog
 ):
@@ -106,7 +107,6 @@ async def test_subscription_rejected_on_reconnect_keeps_its_list_and_is_retried(
     await until(lambda: refused.problem is None)
 
 
-@pytest.mark.slow
 async def test_rejection_of_a_known_list_is_raised_to_new_subscribers(start, tmp_path):
     registry = await start()
     client = await registry.client()
@@ -160,7 +160,6 @@ class InOrder(random.Random):
         pass
 
 
-@pytest.mark.slow
 async def test_register_block_retries_entries_rejected_after_failover(start, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(timeouts, "REFUSAL_RETRY_INTERVAL", 0.1)
     first = await start()
@@ -356,7 +355,6 @@ async def test_deregister_waits_for_the_registry(registry):
 # --- client shutdown ------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_closing_fails_all_waiting_calls(offline_client, caplog):
     offline_client.put(an_entry())
     subscription = offline_client.follow(ORDERS)

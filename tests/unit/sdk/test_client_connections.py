@@ -24,6 +24,8 @@ from rollbook.net import dns, websocket
 from rollbook.timeouts import MAX_BACKOFF, MIN_BACKOFF
 from rollbook_registry.api.sessions import connections
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT = 30.0
 
 
@@ -89,7 +91,6 @@ def with_timeout(work):
 # --- several addresses ----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_dead_and_silent_addresses_are_skipped(registry, monkeypatch):
     monkeypatch.setattr(timeouts, "CONNECT_TIMEOUT", 0.3)
     dead = f"127.0.0.1:{free_port()}"
@@ -106,7 +107,6 @@ async def test_dead_and_silent_addresses_are_skipped(registry, monkeypatch):
         assert "no response within" in unreachable[1].reason
 
 
-@pytest.mark.slow
 async def test_silent_registry_is_replaced_by_another(registry, monkeypatch):
     """The registry accepts the session and then stops, like a process under SIGSTOP."""
     monkeypatch.setattr(timeouts, "PING_IDLE_SECONDS", 0.3)
@@ -145,7 +145,6 @@ async def test_silent_registry_is_replaced_by_another(registry, monkeypatch):
         assert left.reason == "no response to a ping within 2.5 s"
 
 
-@pytest.mark.slow
 async def test_client_returns_to_the_only_registry_after_a_goodbye(registry, monkeypatch):
     """The client retries after a delay, because a Service may route it back to the same replica."""
     monkeypatch.setattr(connections, "REDIRECT_DURATION", 1.0)
@@ -255,7 +254,6 @@ async def test_outage_is_logged_once(registry, caplog):
     assert client.last_error
 
 
-@pytest.mark.slow
 async def test_idle_client_logs_nothing(registry, caplog, monkeypatch):
     monkeypatch.setattr(timeouts, "PING_IDLE_SECONDS", 0.0)
     caplog.set_level(logging.DEBUG, "rollbook")
@@ -364,7 +362,6 @@ async def test_token_failure_is_reported_as_a_connection_failure(token, reason, 
 # --- TLS ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_tls_session_is_verified(registry, tmp_path):
     authority = Authority(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -198,6 +198,7 @@ def test_filter_needs_all_conditions():
     assert ports(selector=two, clusters=filters.parse_cluster_names("x,y"), healthy=False) == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["", ",", "a,", "a b", ",".join(["a"] * 33), "," * 100_000])
 def test_invalid_clusters_are_rejected(text):
     with pytest.raises(Problem) as refused:

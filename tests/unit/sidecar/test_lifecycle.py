@@ -14,6 +14,8 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_sidecar.lifecycle import own_address
 
+pytestmark = pytest.mark.slow
+
 KEY = {"X-Rollbook-Drain": "0123abcd"}
 ORDERS = {"service": "orders", "ports": "8080", "ip": "10.0.0.7", "drain_secret": "0123abcd"}
 
@@ -88,7 +90,6 @@ async def test_registered_address_faces_the_registry(registry, run, eventually):
         assert [e.ip for e in registry.entries.values()] == ["127.0.0.1"]
 
 
-@pytest.mark.slow
 async def test_healthy_after_the_first_successful_check(registry, run, eventually, free_port):
     port = free_port()
     settings = {**ORDERS, "ip": "127.0.0.1", "ports": str(port), "health_check": "tcp", "check_interval": 0.1}
@@ -128,7 +129,6 @@ async def test_new_registration_has_the_current_health(registry, run, eventually
         assert [e.alive for e in registry.received(protocol.Register)[0].entries] == [True]
 
 
-@pytest.mark.slow
 async def test_short_timings_send_frequent_heartbeats(registry, run, eventually):
     async with run(registry.address, **ORDERS, heartbeat_interval=0.3):
         # The registry's default is 5 seconds.
@@ -149,7 +149,6 @@ async def test_sidecar_stops_registering_after_410_but_serves_lookups(registry, 
         assert registry.received(protocol.Register) == []
 
 
-@pytest.mark.slow
 async def test_heartbeat_rejected_with_410_ends_the_registration(registry, run, eventually):
     async with run(registry.address, **ORDERS, heartbeat_interval=0.3) as caller:
         await eventually(lambda: caller.sidecar.registrar.state == "registered")
@@ -157,7 +156,6 @@ async def test_heartbeat_rejected_with_410_ends_the_registration(registry, run, 
         await eventually(lambda: caller.sidecar.registrar.state == "dismissed")
 
 
-@pytest.mark.slow
 async def test_forbidden_registration_is_retried(registry, run, eventually):
     registry.refusals[protocol.Register] = Problem("forbidden", "not yours")
     async with run(registry.address, **ORDERS) as caller:
@@ -188,7 +186,6 @@ async def test_token_is_read_at_each_connection(registry, run, tmp_path, eventua
         await eventually(lambda: shown[-1] == "Bearer second")
 
 
-@pytest.mark.slow
 async def test_unreadable_token_does_not_stop_lookups(registry, run, tmp_path, eventually):
     token = tmp_path / "token"
     async with run(registry.address, token_file=token, first_lookup_timeout=0.05) as caller:

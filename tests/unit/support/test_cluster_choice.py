@@ -25,6 +25,8 @@ from clusters.recipe import SOURCES, Recipe
 from clusters.tools import CommandError, Kubectl, cache_root, locked, run, tool_env
 from scenes import etcd
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def private_cache(tmp_path, monkeypatch):
@@ -574,7 +576,6 @@ def test_tools_are_isolated_from_the_user_environment(fakes, tmp_path, monkeypat
     assert fakes() == [f"kubectl --kubeconfig {cluster.kubeconfig} --namespace shop get pods --output json"]
 
 
-@pytest.mark.slow
 def test_cli_reports_an_invalid_cluster_name(tmp_path):
     repository = Path(__file__).parents[3]
     env = os.environ | {"PYTHONPATH": str(repository / "tests/cluster"), "ROLLBOOK_CLUSTER": "minikube"}

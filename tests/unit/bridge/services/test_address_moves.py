@@ -109,6 +109,7 @@ class BridgeScenario:
             assert listed == [i for i in (expected, has_moved and self.native[other]) if i], side
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 2])
 @pytest.mark.parametrize("first", EVENTS, ids="-".join)
 def test_every_order_of_three_events_converges(first, replicas):

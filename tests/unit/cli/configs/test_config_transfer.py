@@ -23,6 +23,8 @@ from rollbook_common.configs.archive import ArchivedConfig
 from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def run(registry):
@@ -196,7 +198,6 @@ def test_case_insensitive_name_collisions_do_not_overwrite_files(tmp_path):
     assert (tmp_path / "g/app").read_text() == "g/app"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("target", ["all.zip", "all"])
 async def test_memory_does_not_grow_with_the_content(registry, run, tmp_path, target):
     for number in range(40):

@@ -66,6 +66,7 @@ async def test_the_namespace_option_moves_only_the_default_namespace(run, regist
     assert await registry.text("/configs/cipher-db?group=G&namespace=dev") == "abc"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [

@@ -135,6 +135,7 @@ async def test_diff_shows_what_apply_would_change(run, tmp_path):
     assert (status, f"{file}:1: invalid YAML: " in output) == (2, True), output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [
@@ -151,6 +152,7 @@ async def test_apply_accepts_common_encodings_and_list_manifests(run, tmp_path, 
     assert (status, output.splitlines()[-1]) == (0, "1 record changed (1 in the manifests)")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
@@ -202,6 +204,7 @@ async def test_a_value_that_cannot_be_normalized_is_reported_at_its_own_field(
     assert await run("apply", "-f", str(file)) == (1, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "text"),
     [

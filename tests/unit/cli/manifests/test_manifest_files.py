@@ -17,6 +17,8 @@ from tests.support.registry.logins import start_with_users
 
 from rollbook_cli.manifests.file_loading import read_documents, read_manifests
 
+pytestmark = pytest.mark.slow
+
 HEAD = "apiVersion: rollbook.io/v1alpha1\nkind: "
 POLICY = f"{HEAD}ServicePolicy\nspec:\n  service: db\n"
 
@@ -102,7 +104,6 @@ def find_error(path):
     return ""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("original", COMPLETE, ids=lambda each: each["kind"])
 @pytest.mark.thorough
 def test_any_value_in_any_field_is_read_or_rejected_with_its_position(tmp_path, original):
@@ -115,7 +116,6 @@ def test_any_value_in_any_field_is_read_or_rejected_with_its_position(tmp_path, 
         ), value
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.04, pytest.param(1, marks=pytest.mark.thorough)])
 async def test_values_that_only_the_registry_rejects_are_reported_with_their_file(start, tmp_path, share):
     cli, chance = Cli.as_user(await start_with_users(start), "root", tmp_path), random.Random(1)
@@ -126,7 +126,6 @@ async def test_values_that_only_the_registry_rejects_are_reported_with_their_fil
             assert result.exit_code == 0 or f"(defined at {file}:" in result.stderr, (value, result.output)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dump", [yaml.safe_dump, json.dumps], ids=["yaml", "json"])
 def test_a_damaged_file_is_read_or_rejected_with_its_name(tmp_path, dump):
     chance, file = random.Random(1), tmp_path / "a.yaml"

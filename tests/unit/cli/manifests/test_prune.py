@@ -11,6 +11,8 @@ from tests.support.registry.logins import start_with_users
 from rollbook_cli.manifests import changes
 from rollbook_cli.manifests import prune_inventory as inventory
 
+pytestmark = pytest.mark.slow
+
 A, B, KEEP = config("a"), config("b"), config("keep")
 INVENTORIES = "namespace=public&group=rollbook-apply"
 
@@ -191,7 +193,6 @@ async def test_a_concurrent_run_of_the_same_set_stops_the_pruning(cli, registry,
     assert stored(registry) == ["public/a", "public/keep"]
 
 
-@pytest.mark.slow
 async def test_a_large_inventory_is_split_into_parts(cli, registry, monkeypatch):
     monkeypatch.setattr(inventory, "MAX_PART_BYTES", 100)
 

@@ -75,6 +75,7 @@ async def test_no_headers_prints_only_rows(run):
         assert (await run(*command, "--no-headers")).stdout == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "status"),
     [

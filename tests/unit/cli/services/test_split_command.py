@@ -19,6 +19,8 @@ from rollbook_bridge.services.remote_connection_pool import decode_instance
 from rollbook_common.nacos.messages import GrpcInstance
 from rollbook_registry.api.http.services import list_cache
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = "/services/orders/settings"
 PAGE = "/console/services/public/DEFAULT_GROUP/orders"
 FIVE_PERCENT = [{"selector": "version=v2", "percent": 5}]
@@ -46,7 +48,6 @@ async def rollbook(cli, registry):
     return functools.partial(cli, "--at", registry.url)
 
 
-@pytest.mark.slow
 async def test_sdk_follows_the_split_until_it_is_cleared(rollbook, registry):
     orders = await (await registry.client()).subscribe("orders")
     for arguments, expected in [("version=v2 0%", 0), ("version=v2 5%", 30), ("--clear", 200)]:
@@ -59,7 +60,6 @@ async def test_sdk_follows_the_split_until_it_is_cleared(rollbook, registry):
     assert "no traffic split" in (await rollbook("split", "orders", "--clear")).stdout
 
 
-@pytest.mark.slow
 async def test_sdk_does_not_pick_an_instance_cluster_that_is_at_zero_percent(rollbook, registry):
     await write_instance(registry, "POST", 4, clusterName="east", metadata={"version": "v2"})
     await rollbook("split", "orders", "version=v2", "0%")
@@ -74,7 +74,6 @@ async def test_sdk_does_not_pick_an_instance_cluster_that_is_at_zero_percent(rol
     assert east.pick().port == 4
 
 
-@pytest.mark.slow
 async def test_clearing_releases_a_split_that_callers_have_retained(cli, start):
     registry = await start(unhealthy_after=100, remove_after=600)
     await write_instance(registry, "POST", 1)
@@ -84,7 +83,6 @@ async def test_clearing_releases_a_split_that_callers_have_retained(cli, start):
     await until(lambda: not orders.view.settings_unknown)
 
 
-@pytest.mark.slow
 async def test_empty_subset_is_reported(rollbook, registry):
     await rollbook("split", "orders", "version='<b>'", "5%")
     assert "its share goes to the fallback" in (await rollbook("describe", "orders")).stdout
@@ -96,7 +94,6 @@ async def test_empty_subset_is_reported(rollbook, registry):
 
 
 @pytest.mark.parametrize(("percent", "fallback"), [("1%", "(remainder)"), ("100%", "version=v2")])
-@pytest.mark.slow
 async def test_the_subset_that_keeps_its_share_after_ejections_is_shown(
     rollbook, registry, percent, fallback
 ):
@@ -110,7 +107,6 @@ async def test_the_subset_that_keeps_its_share_after_ejections_is_shown(
     assert "callers never eject its last instance" in page
 
 
-@pytest.mark.slow
 async def test_split_from_the_console_survives_other_edits_and_an_export(rollbook, registry):
     async with visitor(registry) as browser:
         await browser.open(f"{PAGE}/settings/split")
@@ -164,7 +160,6 @@ async def test_only_nacos_lookups_contain_derived_weights(rollbook, registry, mo
     assert [host["weight"] for host in (await get(registry, path))["list"]] == [2, 2, 2]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH"])
 async def test_sending_back_a_looked_up_instance_stores_no_derived_weight(rollbook, registry, method):
     async def stored():

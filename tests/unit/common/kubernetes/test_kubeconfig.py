@@ -18,6 +18,8 @@ from tests.support.network.certificates import Authority
 from rollbook_common.kubernetes.kubeconfig import read_kubeconfig
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
+pytestmark = pytest.mark.slow
+
 
 def make_config(server="http://127.0.0.1:1", cluster=None, user=None, name="it"):
     return {
@@ -208,7 +210,6 @@ def test_expensive_kubeconfig_is_rejected(write, text, limit):
         read_kubeconfig(str(write(text)))
 
 
-@pytest.mark.slow
 def test_the_password_in_a_long_proxy_url_is_hidden_in_linear_time(write):
     file = write(make_config(cluster={"proxy-url": "socks5://ann:p@ss@" + "a" * 150_000}))
     start = time.process_time()

@@ -126,6 +126,7 @@ async def test_an_invalid_status_line_fails(caller, line):
     assert "not HTTP" in await probe(caller, [line + b"\r\n" + OK])
 
 
+@pytest.mark.slow
 async def test_a_response_may_arrive_one_byte_at_a_time(caller):
     assert await probe(caller, [bytes([byte]) for byte in CONTINUE + HINTS + OK], pause=0.001) == ""
 
@@ -139,6 +140,7 @@ async def test_closing_the_connection_before_the_final_response_fails(caller, re
     assert "closed" in await probe(caller, [response])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "repeated", "reason"),
     [

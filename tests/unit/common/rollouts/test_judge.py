@@ -173,6 +173,7 @@ def check_random_history(seed):
                     pytest.fail(f"seed {seed}: the step passed although {app} crashed at {start}")
 
 
+@pytest.mark.slow
 def test_no_step_passes_in_which_a_selected_application_failed():
     outcomes = Counter()
     for seed in range(750):

@@ -217,6 +217,7 @@ def test_every_file_setting_has_a_case():
     assert found == {(case.program, case.flag) for case in CASES}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=describe)
 def test_a_valid_file_is_accepted_without_side_effects(case, files, tmp_path, monkeypatch):
     def forbid(*arguments):
@@ -233,6 +234,7 @@ def test_a_valid_file_is_accepted_without_side_effects(case, files, tmp_path, mo
     assert set(tmp_path.rglob("*")) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["--check-config", "--print-config"])
 @pytest.mark.parametrize("case", CASES, ids=describe)
 def test_an_invalid_file_is_reported_with_its_flag_and_without_its_content(case, flag, files):

@@ -26,6 +26,8 @@ from rollbook_operator.webhook.settings import WebhookSettings
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_sidecar.settings import SidecarSettings
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[4]
 PROGRAMS = (RegistrySettings, SidecarSettings, OperatorSettings, WebhookSettings, BridgeSettings)
 

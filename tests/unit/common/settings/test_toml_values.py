@@ -16,6 +16,8 @@ from rollbook_registry.app.settings import RegistrySettings
 from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.settings_formats import parse_metadata
 
+pytestmark = pytest.mark.slow
+
 PROGRAMS = (RegistrySettings, SidecarSettings, OperatorSettings, WebhookSettings, BridgeSettings)
 
 
@@ -133,7 +135,6 @@ def test_deep_nesting_is_rejected(run, line):
     assert "nested too deeply (the limit is 100 levels)" in output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_an_empty_value_is_rejected_unless_it_turns_something_off(run, program):
     for item in list_settings(program):

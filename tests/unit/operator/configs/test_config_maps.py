@@ -492,6 +492,7 @@ async def test_an_invalid_edit_keeps_the_published_version(registry, owned, publ
     assert registry.writes == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [False, True], ids=["same operator", "new operator"])
 @pytest.mark.parametrize("delay", [0.0, 60.0], ids=["after the deletion", "before the deletion"])
 @pytest.mark.parametrize(

@@ -23,6 +23,8 @@ from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.trust import bundle
 from rollbook_operator.trust.delivery import PATCH_WORKERS, BundleDelivery
 
+pytestmark = pytest.mark.slow
+
 CONFIG_MAP = "/api/v1/namespaces/rollbook/configmaps/cas"
 REGISTRY_PODS = "/api/v1/namespaces/rollbook/pods"
 FOLLOWER = {SOURCE_ANNOTATION: "rollbook/cas"}
@@ -267,7 +269,6 @@ async def test_bundle_that_changes_during_a_patch_is_delivered_too(release, oper
     await release.wait_for(release.new)
 
 
-@pytest.mark.slow
 async def test_new_pods_are_corrected_while_the_registry_is_unavailable(release, kube):
     app = OperatorApp(release.settings(), kube, health_host="127.0.0.1")
     task = asyncio.create_task(app.run_until_stopped())

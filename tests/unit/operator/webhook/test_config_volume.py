@@ -129,6 +129,7 @@ def test_host_network_pod_is_annotated_with_the_reason_for_missing_files(pod):
     assert "sidecar not injected" in warnings[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "listens", "status", "output"),
     [

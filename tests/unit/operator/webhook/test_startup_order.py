@@ -152,6 +152,7 @@ def test_a_regular_proxy_with_a_cni_plugin_needs_the_port_excluded(pod):
     assert inject(make(pod, init, REGISTER, containers))[1] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "code"), [(200, 0), (503, 1), (None, 1)])
 def test_loopback_probe_passes_only_when_the_sidecar_has_started(status, code):
     class Hooks(http.server.BaseHTTPRequestHandler):

@@ -32,6 +32,8 @@ from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
 from rollbook_registry.console.lazy_loading import ConsoleEntrance
 from rollbook_registry.storage.core.interface import KeyChange
 
+pytestmark = pytest.mark.slow
+
 GUIDE = (Path(__file__).parents[4] / "docs/guides/audit-trail.md").read_text()
 ACTIONS = set(re.findall(r"`(\w+\.\w+)`", GUIDE))
 CONTENT = "password: hunter2-content"
@@ -140,7 +142,6 @@ NATIVE_WRITES = [
 ]
 
 
-@pytest.mark.slow
 async def test_every_native_write_route_is_audited(registry, trail):
     tested = {line.partition("?")[0].replace("beta", "{gray}") for line, *_ in NATIVE_WRITES}
     writes = {f"{r.method} {r.path}" for r in registry.server.routes() if r.method != "GET"}
@@ -159,7 +160,6 @@ async def test_every_native_write_route_is_audited(registry, trail):
         assert trail.take() == [("root", done, target, result)], line
 
 
-@pytest.mark.slow
 async def test_repeating_a_native_write_is_not_audited_as_a_change(registry, trail):
     for line, body, action, _ in NATIVE_WRITES:
         assert await send(registry, line, body, registry.root) < 300, line
@@ -231,7 +231,6 @@ NACOS_PARAMETERS = {
 }
 
 
-@pytest.mark.slow
 async def test_every_nacos_http_write_is_audited(registry, trail, monkeypatch):
     monkeypatch.setattr(audit, "MAX_REPEATS", 100)
     assert all(pattern.pattern.startswith("GET ") for pattern, _ in registry.server.nacos_http._patterns)
@@ -250,7 +249,6 @@ async def test_every_nacos_http_write_is_audited(registry, trail, monkeypatch):
             assert [(e[0], e[1], e[3]) for e in trail.take()] == [("anonymous", action, "denied")], line
 
 
-@pytest.mark.slow
 async def test_a_nacos_http_write_is_audited_as_a_change_only_if_it_changes_a_record(registry, trail):
     def read_records():
         # An override records when it was last written, even if its values are the same.
@@ -337,7 +335,6 @@ async def test_every_grpc_write_is_audited(registry, trail):
             assert trail.take() == [("root", action, target, "unchanged")] * is_audited, kind
 
 
-@pytest.mark.slow
 async def test_denied_session_messages_are_audited(start, trail):
     others = {kind.__name__ for kind in protocol.ClientFrame.__args__ if kind not in MESSAGE_ACTIONS}
     assert others == {
@@ -358,7 +355,6 @@ async def test_denied_session_messages_are_audited(start, trail):
     ]
 
 
-@pytest.mark.slow
 async def test_every_console_form_is_audited(registry, trail):
     handlers = (route.handler for route in registry.server.application.router.routes())
     entrance = next(h.__self__ for h in handlers if isinstance(getattr(h, "__self__", None), ConsoleEntrance))
@@ -386,7 +382,6 @@ async def test_every_console_form_is_audited(registry, trail):
             assert trail.take() == [("root", f"instance.{action}", INSTANCE, result)]
 
 
-@pytest.mark.slow
 async def test_logins_are_audited(registry, trail):
     trail.take()
     await send_nacos(registry, "POST /v1/auth/login", username="ann", password="hunter2")
@@ -402,7 +397,6 @@ async def test_logins_are_audited(registry, trail):
     trail.take()
 
 
-@pytest.mark.slow
 async def test_the_log_level_does_not_hide_audit_events(tmp_path):
     port = free_port()
     command = Path(sys.executable).with_name("rollbook-registry")

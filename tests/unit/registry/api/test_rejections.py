@@ -33,6 +33,8 @@ from rollbook_registry.api.rejected_clients import FORGET_AFTER, SETTINGS, Rejec
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
+pytestmark = pytest.mark.slow
+
 READ_CONFIG = "/nacos/v1/cs/configs?dataId=a&group=g"
 PUBLISH_CONFIG = f"{READ_CONFIG}&content=x"
 REGISTER = "/nacos/v1/ns/instance?serviceName=orders&ip=10.0.0.1&port=80"
@@ -110,7 +112,6 @@ def test_only_the_service_of_the_doctor_is_exempt():
     assert [rejection.count for rejection in rejections.list_rejections()] == [1]
 
 
-@pytest.mark.slow
 async def test_the_native_api_reports_the_setting_and_its_limit(start):
     registry = await start(max_configs=0)
     body = {"configs": [{"data_id": "a", "md5": "", "text": "x"}]}
@@ -224,7 +225,6 @@ async def test_clients_that_do_not_trust_the_certificate_are_counted(start, tmp_
     assert count_rejections(registry) == {"--tls-certificate-file": 1}
 
 
-@pytest.mark.slow
 async def test_browsers_and_the_doctor_do_not_raise_a_warning(start):
     registry = await start(nacos_auth=True, configs=False)
     for path in ("/", "/console", "/console/login", "/console/configs", "/favicon.ico", READ_CONFIG):
@@ -233,7 +233,6 @@ async def test_browsers_and_the_doctor_do_not_raise_a_warning(start):
     assert count_rejections(registry) == {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("account", ["", "shop/default", "ops/admin"])
 async def test_only_administrators_see_the_example_client(start, key, account, tmp_path):
     registry = await start(**KUBERNETES, configs=False)
@@ -251,7 +250,6 @@ async def test_only_administrators_see_the_example_client(start, key, account, t
         assert ("billing" in text) is (account == "ops/admin")
 
 
-@pytest.mark.slow
 async def test_every_replica_reports_the_rejections_of_all_replicas(tmp_path):
     async with replicas(tmp_path, configs=False) as cluster:
         first, second, third = await cluster.ready()

@@ -22,6 +22,8 @@ from rollbook import protocol
 from rollbook_cli.commands import main
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
+pytestmark = pytest.mark.slow
+
 INSTANCES = "/services/orders/instances"
 KEY = "10.0.0.1:8080:DEFAULT"
 BODY = {"ip": "10.0.0.1", "port": 8080}
@@ -271,7 +273,6 @@ async def test_taking_an_instance_offline_requires_a_token_with_auth(auth_regist
     assert registry.catalog.durable_records.overrides == {}
 
 
-@pytest.mark.slow
 @requires_loopback_range
 async def test_replicas_are_shown_side_by_side(tmp_path):
     port, sessions = free_port(), free_port()
@@ -396,7 +397,6 @@ def make_pod(name, ip):
     }
 
 
-@pytest.mark.slow
 async def test_diff_reports_drift_by_its_exit_status(start, kubernetes, tmp_path):
     pods, command = kubernetes
     pods += [make_pod("orders-1", "10.0.0.1"), make_pod("stock-1", "10.0.0.2")]

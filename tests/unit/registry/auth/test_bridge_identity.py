@@ -11,6 +11,8 @@ from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
+pytestmark = pytest.mark.slow
+
 INSTANCES = "/services/orders/instances"
 ADDRESS = {"ip": "10.0.0.1", "port": 8080}
 

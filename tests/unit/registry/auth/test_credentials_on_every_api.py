@@ -132,6 +132,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("try_api", [try_native_api, try_nacos_http, try_nacos_grpc])
 async def test_each_credential_has_the_same_permissions_on_each_api(start_in_cluster, try_api):
     registry = await start_in_cluster()

@@ -19,6 +19,8 @@ from rollbook.model.identifiers import make_service_key
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.naming.model.events import ServiceChanged
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "correct horse"
 ADDRESS = {"ip": "10.0.0.1", "port": 8080}
 INSTANCES = "/services/orders/instances"
@@ -124,7 +126,6 @@ async def run(name, *arguments):
     )
 
 
-@pytest.mark.slow
 async def test_sidecar_logs_in_with_a_file(registry, login):
     registered = asyncio.Event()
     registry.core.listeners[ServiceChanged].append(lambda _: registered.set())
@@ -141,7 +142,6 @@ async def test_sidecar_logs_in_with_a_file(registry, login):
     assert registry.catalog.get_service(make_service_key("orders")).instances, errors
 
 
-@pytest.mark.slow
 async def test_command_line_logs_in_with_a_file(registry, login):
     process = await run("rollbook", "--at", registry.url, "--token-file", login, "services")
     _, errors = await process.communicate()

@@ -33,6 +33,8 @@ from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN, SIGNING_KEY_NAME
 from rollbook_registry.storage import volume_detection
 from rollbook_registry.storage.core.interface import KeyChange
 
+pytestmark = pytest.mark.slow
+
 ROOT = make_user_identity("root", admin=True)
 
 
@@ -983,7 +985,6 @@ async def test_logins_are_not_required_by_default(registries):
     assert not registry.server.logins.login_required
 
 
-@pytest.mark.slow
 async def test_a_registry_applies_its_settings(registries, tmp_path):
     file = tmp_path / "password"
     file.write_text(SECRET)

@@ -12,6 +12,8 @@ from rollbook import protocol
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
+pytestmark = pytest.mark.slow
+
 INSTANCES = "/services/orders/instances"
 MINE = "10.0.0.1:8080:DEFAULT:u"
 BODY = {"ip": "10.0.0.1", "port": 8080, "owner": "u"}
@@ -185,7 +187,6 @@ async def test_the_operators_account_may_register_for_any_pod(registry, tokens):
     assert (await pod.refused(protocol.Attach(lease="a"))).code == "pod_terminating"
 
 
-@pytest.mark.slow
 async def test_token_expiry_closes_the_session_but_keeps_the_lease(registry, key):
     speaker = await registry.open_raw_session(token=key.token(uid="u", expires=2.0))
     await speaker.attach("a")
@@ -198,7 +199,6 @@ async def test_token_expiry_closes_the_session_but_keeps_the_lease(registry, key
     assert (await fresh.attach("a", term=1)).resumed
 
 
-@pytest.mark.slow
 async def test_token_expiry_closes_an_idle_session(registry, key):
     # Token verification tolerates ten seconds of clock skew, but the session closes without that leeway.
     speaker = await registry.open_raw_session(token=key.token(uid="u", expires=1.0))

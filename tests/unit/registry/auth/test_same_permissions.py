@@ -23,6 +23,8 @@ from rollbook_registry.discovery import record_writer
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.naming.model.record_kinds import OverrideChange
 
+pytestmark = pytest.mark.slow
+
 USERS = ("root", "editor", "viewer", "ann")
 """An administrator, the members of the two built-in roles, and a user without a role."""
 
@@ -199,7 +201,6 @@ async def start_probe(start, **settings):
     return probe
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("service_roles", [False, True])
 @pytest.mark.parametrize("action", ACTIONS)
 async def test_every_api_requires_the_same_permission(start, action, service_roles):
@@ -271,7 +272,6 @@ async def test_nacos_update_does_not_make_an_override_expire(start):
     assert override.reason == "disk swap"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("service_roles", [False, True])
 @pytest.mark.parametrize("user", USERS)
 async def test_console_offers_take_offline_together_with_remove(start, user, service_roles):
@@ -331,7 +331,6 @@ async def test_pod_can_take_only_its_own_instance_offline(kubernetes):
         assert not await is_allowed("pod", request)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["disk swap", NACOS_OVERRIDE_REASON])
 async def test_anonymous_nacos_client_cannot_undo_an_administrators_override(kubernetes, reason):
     for request in (nacos("POST", "instance", NACOS_INSTANCE)[0], GO_OFFLINE[1], GO_ONLINE[2]):
@@ -348,7 +347,6 @@ async def register_pod(kubernetes, client, uid):
     return next(f"/services/orders/instances/{each['key']}" for each in instances if each["owner"] == uid)
 
 
-@pytest.mark.slow
 async def test_next_pod_at_the_same_address_does_not_inherit_an_override(kubernetes):
     instance = await register_pod(kubernetes, "pod", "u1")
     assert await kubernetes.is_allowed("pod", ("POST", f"{instance}/offline", None))
@@ -388,7 +386,6 @@ async def test_records_require_an_enforced_role_while_the_nacos_api_is_off(start
         assert await probe.is_allowed("editor", request, "db") is service_roles
 
 
-@pytest.mark.slow
 async def test_pod_cannot_take_an_instance_offline_that_only_the_operator_registered(kubernetes):
     entry = Entry(service="orders", owner="u1", ready=True, **ADDRESS)
     catalog, apply = kubernetes.registry.catalog, kubernetes.registry.core.apply

@@ -26,6 +26,8 @@ from rollbook_registry.auth.service_account_tokens import (
     ServiceAccountAuthenticator,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def key():

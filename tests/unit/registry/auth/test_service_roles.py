@@ -35,6 +35,8 @@ from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 
+pytestmark = pytest.mark.slow
+
 ORDERS = ServiceKey("dev", "DEFAULT_GROUP", "orders")
 PAYMENTS = ServiceKey("prod", "DEFAULT_GROUP", "payments")
 ADDRESSES = {ORDERS: "10.1.1.1", PAYMENTS: "10.9.9.9"}
@@ -157,7 +159,6 @@ def assert_hides_unreadable(user, request, text):
 # --- the matrices ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @every_user
 async def test_native_routes_enforce_service_roles(harness, user):
     routes = [route for route in harness.server.routes() if route.path != "/openapi.json"]
@@ -176,7 +177,6 @@ async def test_native_routes_enforce_service_roles(harness, user):
         assert_hides_unreadable(user, f"{target} {body}", text)
 
 
-@pytest.mark.slow
 @every_user
 async def test_nacos_http_calls_enforce_service_roles(harness, user):
     api = harness.server.nacos_http
@@ -223,7 +223,6 @@ async def test_nacos_grpc_requests_enforce_service_roles(harness, user):
                 assert_hides_unreadable(user, key.name if needs[kind] else "", text)
 
 
-@pytest.mark.slow
 @every_user
 async def test_console_pages_enforce_service_roles(harness, user):
     routes = harness.server.application.router.routes()
@@ -256,7 +255,6 @@ async def test_sessions_enforce_service_roles(harness, user):
         assert [name for _, name in reply.services] == [key.name] * ("r" in allowed)
 
 
-@pytest.mark.slow
 async def test_lists_and_counts_contain_exactly_the_readable_services(harness):
     hidden = Entry(namespace="dev", service="billing", ip="10.2.2.2", port=80)
     harness.registry.core.register_http_instance(http_lease_id(hidden), hidden)
@@ -273,7 +271,6 @@ async def test_lists_and_counts_contain_exactly_the_readable_services(harness):
     ]
 
 
-@pytest.mark.slow
 async def test_the_console_explains_a_denial_and_editors_cannot_manage_users(harness):
     path = "/console/services/dev/DEFAULT_GROUP/orders/instances/10.1.1.1:80:DEFAULT/remove"
     assert DENIED in (await harness.send("viewer", "GET", path))[1]
@@ -302,7 +299,6 @@ async def test_an_editor_changes_records_except_those_of_pods_and_administrators
         assert found == status, (user, method, path, text)
 
 
-@pytest.mark.slow
 async def test_roles_are_managed_with_the_cli_and_with_manifests(harness, tmp_path):
     cli = Cli.as_user(harness.registry, "root", tmp_path)
     await cli.run("roles", "set", "team", "--user", "ann", "--read-services", "dev/*/ord*")
@@ -412,13 +408,11 @@ async def test_a_long_poll_is_authorized_again_before_it_responds(harness):
     assert (await poll)[0] == 403
 
 
-@pytest.mark.slow
 async def test_live_updates_of_an_unreadable_service_are_denied(harness):
     status, _ = await harness.send("dev-reader", "GET", f"/console/live?{urlencode(make_scope(PAYMENTS))}")
     assert status == 403
 
 
-@pytest.mark.slow
 async def test_a_session_loses_its_instances_with_its_write_access(harness):
     session = await harness.registry.open_raw_session(token=harness.tokens["orders-writer"])
     await session.attach()
@@ -433,7 +427,6 @@ async def test_a_session_loses_its_instances_with_its_write_access(harness):
 # --- other identities and settings -------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_pods_keep_their_access_and_anonymous_clients_need_a_role(start):
     key = Key("k1")
     async with ApiServer(key).server as server:
@@ -487,7 +480,6 @@ def test_service_roles_flag_requires_authentication():
 # --- stored roles ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("action", ["r", "w", "rw"])
 async def test_nacos_permissions_read_back_as_given(start, action):
     harness = await start_with_roles(start)
@@ -545,7 +537,6 @@ async def test_a_custom_role_with_a_built_in_name_keeps_its_meaning(harness):
     assert (await harness.put_role("editor", users=["ann"]))["grants"] == []
 
 
-@pytest.mark.slow
 async def test_role_forms_keep_every_kind_of_grant(harness):
     roles = harness.registry.server.auth_records.roles
     before = dict(roles)

@@ -33,6 +33,8 @@ from rollbook_registry.auth.oidc.claims import (
 )
 from rollbook_registry.auth.oidc.settings import OidcSettings
 
+pytestmark = pytest.mark.slow
+
 ISSUER = "https://localhost/realms/company"
 ATTEMPT = provider.LoginAttempt("secret", "https://127.0.0.1/console/login/callback")
 
@@ -271,7 +273,6 @@ async def test_an_unrecorded_session_can_be_ended_by_force(start, options):
         assert (await registry.request("DELETE", f"/users/sso:ann/sessions{query}", token=token))[0] == status
 
 
-@pytest.mark.slow
 async def test_nothing_is_loaded_while_single_sign_on_is_off(tmp_path):
     program = """
 import asyncio, pathlib, sys

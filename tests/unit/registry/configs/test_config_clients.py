@@ -18,6 +18,8 @@ from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.returning_long_polls import RETURN_TIME
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 
+pytestmark = pytest.mark.slow
+
 APP = "/configs/app.yaml"
 KEY = make_config_key("app.yaml")
 
@@ -80,7 +82,6 @@ async def test_anonymous_client_is_named_after_its_instance(registry):
     assert (await clients(registry))["clients"][0]["name"] == "orders:8080:orders-1"
 
 
-@pytest.mark.slow
 async def test_clients_of_all_replicas_are_listed(tmp_path, monkeypatch):
     monkeypatch.setattr("rollbook_registry.api.http.configs.clients.REPLICA_TIMEOUT", 0.2)
     async with replicas(tmp_path, 3) as cluster:

@@ -17,6 +17,8 @@ from rollbook_registry.configs.core.records import BETA, ConfigText, GrayRule, p
 from rollbook_registry.configs.core.size_accounting import RECORD_BYTES
 from rollbook_registry.configs.core.write_request import ConfigDetails, ConfigWrite
 
+pytestmark = pytest.mark.slow
+
 KEYS = [KEY._replace(data_id=f"{number}.txt") for number in range(30)]
 CONTENT = b"x" * 1000
 ROOM_FOR_TEN = [

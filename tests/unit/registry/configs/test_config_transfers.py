@@ -26,6 +26,8 @@ from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.console.configs import imports
 
+pytestmark = pytest.mark.slow
+
 IMPORT_PAGE = "/console/import-configs"
 EXPORTS = (
     "/nacos/v1/cs/configs?export=true",
@@ -163,7 +165,6 @@ async def test_export_warns_about_omitted_data(registry, path):
     assert headers["Rollbook-Warning"] == comment.replace("\n", " ")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", EXPORTS)
 @pytest.mark.parametrize(
     ("limit", "value"),
@@ -196,7 +197,6 @@ async def test_an_export_warns_about_names_that_are_too_large_to_import(registry
     assert "list of names" in headers["Rollbook-Warning"]
 
 
-@pytest.mark.slow
 async def test_export_that_would_lose_configurations_fails_or_warns(registry):
     ids = [await publish(registry, "Thumbs.db", namespace=namespace) for namespace in ("public", "other")]
     status, _, body = await send(registry, f"{EXPORTS[1]}&ids={','.join(ids)}")
@@ -237,7 +237,6 @@ async def test_an_export_warns_that_the_compressed_file_may_be_too_large(registr
     assert (await upload_zip(registry, data))[0] == (413 if excess else 200)
 
 
-@pytest.mark.slow
 async def test_a_tiny_zip_file_cannot_fill_the_registry(registry, ann):
     data = make_zip({f"G/{number}": b"x" * 1_000_000 for number in range(70)})
     for path in ("/v1/cs/configs?import=true", "/v3/admin/cs/config/import"):
@@ -260,7 +259,6 @@ async def test_repetitive_configurations_are_within_the_compression_ratio(regist
 PART = b'--b\r\nContent-Disposition: form-data; name="%s"\r\n\r\nx\r\n'
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "status", "message"),
     [
@@ -304,7 +302,6 @@ async def test_a_user_who_cannot_write_is_rejected_before_the_body_is_read(start
 # --- the console -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_console_import_reports_skipped_files_and_publishes_the_rest(registry, ann):
     files = {"订单.yaml": "a: 1", "wide": "a: 1".encode("utf-16"), "latin": b"\xfc", "empty": "", "a b": "1"}
     page = await submit(ann, make_zip(files))
@@ -321,7 +318,6 @@ async def test_the_console_skips_a_readme_beside_the_group_folders(registry, ann
     assert list_names(registry) == ["public/G/a.yaml"]
 
 
-@pytest.mark.slow
 async def test_large_file_must_be_uploaded_again_and_match_the_preview(registry, ann, monkeypatch):
     monkeypatch.setattr(imports, "MAX_EMBEDDED_BYTES", 100)
     monkeypatch.setattr(imports, "MAX_LISTED", 2)
@@ -334,7 +330,6 @@ async def test_large_file_must_be_uploaded_again_and_match_the_preview(registry,
     assert "Published 5 configurations" in await submit(ann, other, IMPORT_PAGE)
 
 
-@pytest.mark.slow
 async def test_a_preview_does_not_grow_with_the_uncompressed_content(ann):
     page = await submit(ann, make_zip({f"G/{number}": "a\n" * 50_000 for number in range(50)}))
     assert (ann.status, page.count("100,000 bytes"), len(page) < 100_000) == (200, 50, True)

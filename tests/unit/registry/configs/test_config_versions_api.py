@@ -128,6 +128,7 @@ async def test_gray_rules_normalize_ipv4_mapped_addresses(registry):
         assert route.make_fast_path_handler(values)(request, UNRESTRICTED_CLIENT).body == text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "path", "field"),
     [

@@ -33,6 +33,8 @@ from rollbook_registry.configs.core.write_request import Author, ConfigDetails, 
 from rollbook_registry.configs.core.write_validation import MAX_WRITES
 from rollbook_registry.storage.core.interface import KeyChange
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def center(tmp_path):
@@ -106,7 +108,6 @@ async def test_concurrent_conditional_writes_lose_no_updates(center):
     assert sorted(map(int, center.catalog.find_config(KEY).content.split())) == list(range(20))
 
 
-@pytest.mark.slow
 async def test_maximum_size_content_can_be_replaced_and_restored(center):
     rng = random.Random(1)
     # Random printable characters compress poorly.
@@ -144,7 +145,6 @@ async def test_gray_releases_apply_only_to_matching_clients(center):
     assert len(center.catalog) == 0
 
 
-@pytest.mark.slow
 async def test_history_survives_deletion_and_restarts(tmp_path):
     """Apply random changes, and check after each change that every earlier version can be restored."""
     rng = random.Random(7)
@@ -285,7 +285,6 @@ async def test_record_from_a_newer_registry_is_not_treated_as_missing(center):
     assert await center.read_config(KEY) is None
 
 
-@pytest.mark.slow
 async def test_maximum_size_content_can_be_updated_with_a_maximum_size_schema(center):
     schema, rng = "\u4e2d" * 32_768, random.Random(2)
     for n in range(3):

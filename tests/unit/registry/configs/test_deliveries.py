@@ -29,6 +29,8 @@ from rollbook_registry.configs.core.listener import FileStatus
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.configs.file_writer import ConfigDirectory
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def application():
@@ -68,7 +70,6 @@ def make_status(state="reload_failed", *, count=1, owner="", **fields):
     return protocol.ConfigStatus(id=7, configs=[config] * count, owner=owner)
 
 
-@pytest.mark.slow
 async def test_a_reload_is_pending_then_fails_then_succeeds(registry, application, start_sidecar):
     async with start_sidecar():
         await wait_for_states(registry, "delivered")
@@ -97,7 +98,6 @@ async def test_a_reload_is_pending_then_fails_then_succeeds(registry, applicatio
         assert 'rollbook_config_delivery_problems{state="reload_failed"} 0' in await registry.text("/metrics")
 
 
-@pytest.mark.slow
 async def test_a_file_that_cannot_be_written_is_reported(registry, start_sidecar, monkeypatch):
     def fail(*_):
         raise OSError(28, "No space left on device")
@@ -113,7 +113,6 @@ async def test_a_file_that_cannot_be_written_is_reported(registry, start_sidecar
         await wait_for_states(registry, "delivered")
 
 
-@pytest.mark.slow
 async def test_a_file_that_outlives_its_configuration_is_reported(registry, start_sidecar):
     async with start_sidecar():
         await wait_for_states(registry, "delivered")
@@ -141,7 +140,6 @@ async def test_a_pod_that_loses_access_is_reported(registry, start_sidecar, monk
         assert (client["current"], client["reason"]) == (False, problem.reason)
 
 
-@pytest.mark.slow
 async def test_a_client_never_appears_delivered_before_its_reload(
     registry, application, start_sidecar, monkeypatch
 ):
@@ -175,7 +173,6 @@ async def test_a_client_never_appears_delivered_before_its_reload(
     assert "delivered" not in seen
 
 
-@pytest.mark.slow
 async def test_an_unchanged_status_is_not_sent_again(registry, application, start_sidecar, monkeypatch):
     monkeypatch.setattr("rollbook_sidecar.configs.reload.MIN_RETRY_DELAY", 0.01)
     async with start_sidecar() as sidecar:

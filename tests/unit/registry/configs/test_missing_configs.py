@@ -23,6 +23,8 @@ from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, ClientIden
 from rollbook_registry.configs import config_center
 from rollbook_registry.configs.core.listener_reports import ListeningReport, TextCount
 
+pytestmark = pytest.mark.slow
+
 MISSING = "public/DEFAULT_GROUP/app.yaml"
 
 

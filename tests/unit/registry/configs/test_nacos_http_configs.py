@@ -25,6 +25,8 @@ from rollbook_registry.api.nacos.http.errors import NacosError
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.config_access import ConfigAccess
 
+pytestmark = pytest.mark.slow
+
 APP = {"dataId": "app.yaml", "group": "G"}
 KEY = make_config_key("app.yaml", group="G")
 UNKNOWN_HEADER = {"Any": "header"}
@@ -68,7 +70,6 @@ TEXTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("charset", ["UTF-8", "GBK", "utf8"])
 @pytest.mark.parametrize("is_quoted", [True, False])
 async def test_content_is_returned_unchanged(registry, charset, is_quoted):
@@ -92,7 +93,6 @@ async def test_fast_path_and_aiohttp_return_the_same_read_response(registry, nac
         assert one == other
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", ["v1/cs/configs", "v2/cs/config"])
 async def test_fast_path_and_aiohttp_return_the_same_publish_response(registry, path):
     version, _, call = path.partition("/")
@@ -158,7 +158,6 @@ async def test_publish_completes_after_the_client_disconnects(registry, connect,
     await until(lambda: registry.server.configs.catalog.find_config(KEY))
 
 
-@pytest.mark.slow
 async def test_content_size_limit_is_exact(nacos):
     await publish(nacos, "杭" * (MAX_CONFIG_BYTES // 3) + "1")
     answer = await nacos.ask(

@@ -22,6 +22,8 @@ from rollbook_common.configs.mount_options import parse_config_files
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
+pytestmark = pytest.mark.slow
+
 GROUP, DATA_ID = "订单组", "订单服务-é.yaml"
 KEY = make_config_key(DATA_ID, group=GROUP)
 PATH = f"/configs/{quote(DATA_ID)}?group={quote(GROUP)}"
@@ -106,7 +108,6 @@ async def test_nacos_apis_support_unicode_names(start):
         await client.close()
 
 
-@pytest.mark.slow
 async def test_console_supports_unicode_names(registry):
     await registry.server.configs.writer.publish(KEY, b"a: 1", author=ALICE)
     page = quote(f"/console/configs/{KEY}")

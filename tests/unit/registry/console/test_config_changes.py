@@ -15,6 +15,8 @@ from rollbook_registry.configs.core.records import Annotation, ConfigRecord
 from rollbook_registry.configs.core.secret_masking import MASK
 from rollbook_registry.configs.parse_and_diff_queue import run_in_worker
 
+pytestmark = pytest.mark.slow
+
 APP = "/console/configs/public/DEFAULT_GROUP/app.yaml"
 
 
@@ -35,7 +37,6 @@ async def read_history(registry):
     return [(version["note"], version["restored_version"]) for version in versions]
 
 
-@pytest.mark.slow
 async def test_a_note_belongs_to_one_version(registry, ann):
     await send(registry, "PUT", "?note=<b>first", "a: 1")
     await send(registry, "PUT", "?note=unchanged", "a: 1")
@@ -77,7 +78,6 @@ async def test_the_console_records_notes(registry, ann):
     assert await read_history(registry) == [("Too high", 1), ("Raise a", 0), ("", 0)]
 
 
-@pytest.mark.slow
 async def test_every_view_masks_secrets_until_they_are_revealed(registry, ann):
     for path, text in (
         ("", "hunter1"),
@@ -106,7 +106,6 @@ async def test_every_view_masks_secrets_until_they_are_revealed(registry, ann):
     assert f"password: <mark>{MASK.decode()}</mark>" in await ann.open("/console/search?q=hunter")
 
 
-@pytest.mark.slow
 async def test_an_import_preview_is_revealed_without_publishing(registry, ann):
     await send(registry, "PUT", "", "password: hunter1\n")
     await ann.open("/console/copy-configs?config=public/DEFAULT_GROUP/app.yaml&to=test")
@@ -119,7 +118,6 @@ async def test_an_import_preview_is_revealed_without_publishing(registry, ann):
     assert len(registry.server.configs.catalog) == 1
 
 
-@pytest.mark.slow
 async def test_small_pages_do_not_wait_for_a_large_job(registry, ann):
     await send(registry, "PUT", "", "a: 1\n")
     async with ann.http.get(f"{registry.url}/console/configs/export?namespace=public") as response:
@@ -143,7 +141,6 @@ async def test_small_pages_do_not_wait_for_a_large_job(registry, ann):
         await large_job
 
 
-@pytest.mark.slow
 async def test_the_editor_never_publishes_a_mask(registry, ann):
     await send(registry, "PUT", "", "password: hunter1\na: 1\n")
     await ann.open(f"{APP}/edit")
@@ -154,7 +151,6 @@ async def test_the_editor_never_publishes_a_mask(registry, ann):
     assert registry.server.configs.catalog.find_config(make_config_key("app.yaml")).record.version == 1
 
 
-@pytest.mark.slow
 async def test_a_published_gray_release_is_shown_and_marked(registry, ann):
     await send(registry, "PUT", "", "a: regular-content")
     await ann.open(f"{APP}/edit")

@@ -26,6 +26,8 @@ from rollbook_registry.console.configs import pages
 from rollbook_registry.console.framework.forms import MAX_CONTENT_FORM_BYTES, MAX_DETAIL_BYTES
 from rollbook_registry.console.views.config_text import MAX_DIFF_CHARACTERS, compare_texts
 
+pytestmark = pytest.mark.slow
+
 CONFIGS = "/console/configs/public/DEFAULT_GROUP"
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
@@ -44,7 +46,6 @@ async def run_cli(registry, *arguments):
     return re.findall(r"^Warning: \S+ line (.*)", result.stderr, re.MULTILINE)
 
 
-@pytest.mark.slow
 async def test_the_console_and_the_cli_report_the_same_findings(registry, ann, tmp_path, monkeypatch):
     for name, text, expected in EVERYDAY:
         await ann.open(f"{CONFIGS}/{name}/edit")
@@ -91,7 +92,6 @@ async def test_a_reader_is_rejected_before_the_draft_is_read(start):
             finished.set()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "status", "message"),
     [
@@ -110,7 +110,6 @@ async def test_a_rejected_form_names_the_limit(registry, body, status, message):
         assert message in await response.text()
 
 
-@pytest.mark.slow
 async def test_large_content_survives_decoding_and_escaping_in_pieces(registry, ann):
     text = "<配 &😀\"+%41'a<!-- content -->\n" * 10_001
     assert len(quote_plus(text)) > 200_000

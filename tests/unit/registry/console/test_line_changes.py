@@ -49,6 +49,7 @@ def test_marks_do_not_reveal_where_a_masked_secret_changed():
     assert find_marks(old, "password: hunter3\n", "yaml", reveal=True) == [["2"], ["3"]]
 
 
+@pytest.mark.slow
 def test_a_change_in_a_huge_line_is_marked_in_the_part_that_is_shown():
     half = "ab " * 150_000
     assert find_marks(f"{half}1{half}\n", f"{half}22{half}\n") == [["1"], ["22"]]

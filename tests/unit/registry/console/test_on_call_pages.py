@@ -12,6 +12,8 @@ from tests.support.registry.servers import until
 
 from rollbook import __version__
 
+pytestmark = pytest.mark.slow
+
 PAYMENTS = "/console/services/public/DEFAULT_GROUP/payments"
 DOWN = '<span class="state bad">down</span>'
 STAGING = {"Cookie": "rollbook-namespace=staging"}
@@ -33,7 +35,6 @@ async def publish(registry, path, content):
     assert (await registry.request("PUT", f"/configs/{path}", data=content.encode()))[0] < 300
 
 
-@pytest.mark.slow
 async def test_a_down_service_stays_visible_after_it_has_left_the_catalog(registry):
     await register(registry, "orders")
     lose_service(registry, "payments")
@@ -56,7 +57,6 @@ async def test_a_down_service_stays_visible_after_it_has_left_the_catalog(regist
     assert "All instances are healthy." in await read(registry, "/")
 
 
-@pytest.mark.slow
 async def test_a_service_whose_heartbeats_stop_is_shown_as_down(start):
     registry = await start(heartbeat_interval=0.1, unhealthy_after=0.2, remove_after=0.4)
     await register(registry, "payments")
@@ -64,7 +64,6 @@ async def test_a_service_whose_heartbeats_stop_is_shown_as_down(start):
     assert "Its last instance stopped sending heartbeats." in await read(registry, "/")
 
 
-@pytest.mark.slow
 async def test_viewers_see_only_the_outages_and_actions_that_their_roles_allow(start):
     registry = await start_with_users(lambda **more: start(service_roles=True, **more))
     logins = registry.server.logins
@@ -90,7 +89,6 @@ async def test_an_outage_in_another_namespace_does_not_look_healthy(registry):
     assert "1 service is down outside staging." in await read(registry, "/", STAGING)
 
 
-@pytest.mark.slow
 async def test_the_selected_namespace_scopes_lists_recent_changes(registry):
     for namespace in ("public", "staging"):
         await register(registry, f"app-{namespace}", namespace=namespace)
@@ -115,7 +113,6 @@ async def test_every_page_has_a_working_switcher_and_the_version(registry, path)
     assert headers["Set-Cookie"].startswith("rollbook-namespace=staging;")
 
 
-@pytest.mark.slow
 async def test_the_switcher_stays_small_with_many_namespaces(registry):
     for n in range(201):
         lose_service(registry, "orders", namespace=f"team-{n}", ip=f"10.0.9.{n}")

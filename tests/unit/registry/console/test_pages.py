@@ -170,6 +170,7 @@ def test_invalid_dashboard_links_are_rejected(link):
     assert refused.value.field == "--dashboard-links"
 
 
+@pytest.mark.slow
 async def test_code_examples_run(registry, capsys):
     await register(registry, "a'b", namespace="test")
     await registry.request("PUT", "/configs/app.yaml?group=G", data=b"a: 1")

@@ -20,6 +20,8 @@ from rollbook_registry.console.views.traffic_shares import compute_request_share
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
+pytestmark = pytest.mark.slow
+
 
 def an_instance(name, **fields):
     return Instance(**{"key": name, "ip": name, "port": 8080, **fields})

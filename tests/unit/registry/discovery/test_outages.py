@@ -27,6 +27,8 @@ from rollbook_registry.discovery import outage_detection
 from rollbook_registry.discovery.outage_detection import OutageRecord, OutageState
 from rollbook_registry.naming.model.leases import http_lease_id
 
+pytestmark = pytest.mark.slow
+
 ORDERS = key_of("orders")
 FAST = {"expiry_tick": 0.02}
 SHORT_LIVED = {"preserved.heart.beat.timeout": "100", "preserved.ip.delete.timeout": "200"}
@@ -89,7 +91,6 @@ async def run_command(*arguments):
     return result.exit_code, result.output
 
 
-@pytest.mark.slow
 async def test_a_service_whose_heartbeats_stop_is_down_even_after_it_leaves_the_catalog(start, logs):
     registry = await start(**FAST, empty_service_after=0.0)
     body = {"ip": "10.0.0.1", "port": 80, "metadata": SHORT_LIVED}
@@ -120,7 +121,6 @@ async def test_a_service_whose_heartbeats_stop_is_down_even_after_it_leaves_the_
     assert 'rollbook_services_down{service_namespace="public"} 0.0' in await registry.text("/metrics")
 
 
-@pytest.mark.slow
 async def test_scaling_to_zero_is_an_outage_only_while_there_are_subscribers(registry):
     crashed, last = register(registry, 1), register(registry, 2)
     expire(registry, crashed)
@@ -152,7 +152,6 @@ async def test_a_pod_that_ends_without_being_drained_is_an_outage(registry):
     assert list_down(registry) == {"evicted": ("pod_gone", 0)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "reason"), [({"alive": False}, "unhealthy"), ({"enabled": False}, "disabled")]
 )
@@ -216,7 +215,6 @@ async def test_a_grpc_client_that_closes_its_channel_is_not_an_outage(start):
     assert list_down(registry) == {}
 
 
-@pytest.mark.slow
 async def test_missing_instances_are_not_an_outage_during_the_initial_sync(start):
     registry = await start(**FAST, remove_after=600.0)
     await registry.server.record_writer.write_service_settings(ORDERS, ServiceSettings())
@@ -244,7 +242,6 @@ async def test_a_dismissal_lasts_until_the_next_outage(registry):
     assert list(list_down(registry)) == ["orders"]
 
 
-@pytest.mark.slow
 async def test_a_dismissal_survives_the_reconnection_of_the_only_subscriber(registry):
     deregister(registry, register(registry))
     session = await subscribe(registry)
@@ -281,7 +278,6 @@ async def test_retention_ends_an_outage_unless_there_are_subscribers(start):
     await wait_for_down(registry, orders=("expired", 1))
 
 
-@pytest.mark.slow
 async def test_memory_and_metric_labels_are_bounded(registry):
     count = outage_detection.MAX_OUTAGES + 50
     for n in range(count):
@@ -309,7 +305,6 @@ async def test_roles_decide_who_sees_and_dismisses_an_outage(start):
     assert list_down(registry) == {}
 
 
-@pytest.mark.slow
 async def test_replicas_share_outages_subscribers_and_dismissals(tmp_path):
     async with replicas(tmp_path, expiry_tick=0.05) as cluster:
         first, second, third = three = await cluster.ready()
@@ -364,7 +359,6 @@ async def test_drift_is_ruled_out_only_while_an_operator_is_connected(registry):
     assert (await registry.request("GET", "/drift"))[1] == {"disagreements": [], "operator_connected": False}
 
 
-@pytest.mark.slow
 async def test_doctor_needs_only_one_local_server(registry, monkeypatch):
     port = str(registry.server.session_port)
     command = ("doctor", "-o", "json", "--session-port", port, "--grpc-port", port)

@@ -20,6 +20,8 @@ from rollbook_registry.discovery.udp_socket import UdpPushSocket
 from rollbook_registry.naming.model.events import ServiceChanged
 from rollbook_registry.naming.model.leases import http_lease_id
 
+pytestmark = pytest.mark.slow
+
 COMPRESSED_FROM = 1024
 
 
@@ -194,7 +196,6 @@ async def test_compressed_push_arrives_unchanged(registry, open_udp, listen):
     assert client.raw[0][:2] == b"\x1f\x8b"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_clients_converge_in_a_lossy_network(registry, open_udp, listen, seed):
     rng = random.Random(seed)
@@ -239,7 +240,6 @@ async def test_silent_client_gets_max_attempts_pushes(registry, open_udp):
     transport.close()
 
 
-@pytest.mark.slow
 async def test_subscription_expires_without_other_events(open_udp, listen):
     udp, client = await open_udp(udp_time_to_live=1.0), await listen()
     udp.subscriptions.add_udp_subscription(ORDERS, *client.address)
@@ -306,7 +306,6 @@ async def test_changes_are_coalesced_while_the_socket_is_blocked(registry, open_
     assert len(client.raw) == 1
 
 
-@pytest.mark.slow
 async def test_pushes_to_many_subscribers_are_sent_in_batches(registry, open_udp, listen):
     udp, client = await open_udp(max_udp_per_address=10_000), await listen()
     written = []

@@ -15,6 +15,8 @@ from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.naming.model.record_kinds import PersistentInstanceChange
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
 
+pytestmark = pytest.mark.slow
+
 UNHEALTHY, REMOVE = "preserved.heart.beat.timeout", "preserved.ip.delete.timeout"
 
 
@@ -401,7 +403,6 @@ def test_ended_lease_history_is_limited_by_age_and_count(monkeypatch):
     assert not state.catalog.ended_leases.has_http_instance_ended(http_lease_id(refs[-1]))
 
 
-@pytest.mark.slow
 def test_heartbeat_between_expiry_steps_cancels_the_removal(state):
     register_silent_sessions(state, 3 * ITEMS_PER_STEP)
     state.wait(15.0)  # All instances are unhealthy and will be removed on the next tick.

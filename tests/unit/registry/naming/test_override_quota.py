@@ -8,6 +8,8 @@ import pytest
 
 from rollbook.model.identifiers import ServiceKey
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 1024 * 1024
 METADATA = {f"key-{n}": "" for n in range(1000)}
 FITTING = 7

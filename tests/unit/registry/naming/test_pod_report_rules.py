@@ -209,6 +209,7 @@ def test_pod_that_is_registered_twice_has_one_instance_with_all_metadata(order):
     assert (state.only().owner, state.only().healthy) == ("", True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_replicas_and_restarted_registries_compute_the_same_instances(seed):
     rng, state, replica = random.Random(seed), SimulatedCatalog(), SimulatedCatalog(ordinal=1)

@@ -11,6 +11,8 @@ from rollbook.protocol import GonePod
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
 
+pytestmark = pytest.mark.slow
+
 WINDOW = 60.0
 
 

@@ -24,6 +24,8 @@ from rollbook_registry.notifications import formats, sender
 from rollbook_registry.notifications.settings import NotificationSettings, Receiver
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
+pytestmark = pytest.mark.slow
+
 SECRET = "SEC-hunter2-not+base64"
 GENERIC_KEY = base64.b64encode(b"hunter2-" * 4).decode()
 PATH = "/robot/hunter2-path?access_token=hunter2%2Ftoken"
@@ -197,7 +199,6 @@ async def test_a_rate_limit_pauses_the_queue_up_to_the_cap(chat, start, monkeypa
     assert chat.texts == sorted(chat.texts)
 
 
-@pytest.mark.slow
 async def test_a_requested_pause_does_not_use_up_the_retries(chat, start, monkeypatch):
     monkeypatch.setattr(formats, "MAX_PAUSE", 0.01)
     chat.responses += [respond({}, 429, {"Retry-After": "30"})] * 6
@@ -307,7 +308,6 @@ def make_event(name, action="config.publish", identity="ann"):
     return {"action": action, "object": name, "identity": identity, "address": "", "result": "success"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dingtalk", "wecom", "feishu"])
 async def test_a_burst_is_one_message_that_does_not_hide_a_deletion(chat, name):
     notifier = sender.Notifier(NotificationSettings(**chat.configure(name)), MetricsRegistry())
@@ -321,7 +321,6 @@ async def test_a_burst_is_one_message_that_does_not_hide_a_deletion(chat, name):
     ]
 
 
-@pytest.mark.slow
 async def test_messages_and_retries_stay_within_a_replicas_share_of_the_rate(chat, monkeypatch):
     monkeypatch.setattr(sender, "CHAT_MESSAGES_PER_MINUTE", 1800)
     chat.responses.append(respond({}, 500))
@@ -335,7 +334,6 @@ async def test_messages_and_retries_stay_within_a_replicas_share_of_the_rate(cha
     assert all(later - earlier > 0.09 for earlier, later in itertools.pairwise(chat.times))
 
 
-@pytest.mark.slow
 async def test_a_generic_webhook_receives_every_event_of_a_burst(chat, start):
     await publish(await start(**chat.configure("generic")), times=60)
     assert len(set(chat.texts)) == 60

@@ -26,6 +26,8 @@ from rollbook.errors import Problem
 from rollbook_registry.notifications import event_queue, sender
 from rollbook_registry.notifications.settings import KNOWN_ACTIONS, NotificationSettings
 
+pytestmark = pytest.mark.slow
+
 LOOPS = ("asyncio", "uvloop")
 
 KEY = bytes(range(32))
@@ -327,7 +329,6 @@ async def test_shutdown_flushes_the_queue_without_hanging(receiver, tmp_path, mo
     assert (count(registry, "sent"), count(registry, "dropped")) == ((3, 0) if recovers else (0, 3))
 
 
-@pytest.mark.slow
 async def test_only_the_replica_that_served_a_change_sends_it(receiver, tmp_path):
     settings = {"notify_actions": ("*",), **receiver.settings}
     async with replicas(tmp_path, 2, **settings) as group:

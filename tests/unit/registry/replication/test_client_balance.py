@@ -134,6 +134,7 @@ def test_every_replica_has_half_its_share_within_two_minutes_and_then_nothing_mo
         assert (cluster.run(60), cluster.moves) == (settled, moves), seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "counts", [(27, 41, 22), (30, 30, 30), (15, 15, 60), (0, 0, 14), (0, 1, 2), (0, 0, 0)]
 )

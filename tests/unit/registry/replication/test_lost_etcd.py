@@ -27,6 +27,8 @@ from rollbook_registry.replication.core.store_lag import ASK_AFTER, CATCH_UP_TIM
 from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.storage.core.interface import StorePosition, StoreState
 
+pytestmark = pytest.mark.slow
+
 WAIT = 60
 
 
@@ -219,7 +221,6 @@ def is_outdated(replica):
     return bool(replica.server.availability.reason)
 
 
-@pytest.mark.slow
 async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_path, links):
     async with start_replicas(tmp_path, links) as (cut, healthy, _), contextlib.AsyncExitStack() as stack:
         await publish(healthy, "a", "old")
@@ -280,7 +281,6 @@ async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_pat
         await until(lambda: healthy.ports() == [80], WAIT)
 
 
-@pytest.mark.slow
 async def test_a_replica_that_starts_on_an_emptied_etcd_waits_for_the_restore(tmp_path, links):
     etcd, site = links[0].etcd, BackupSite(tmp_path / "tool", url=links[0].url)
     async with replicas(tmp_path, etcd_endpoints=(links[0].url,)) as cluster:
@@ -306,7 +306,6 @@ async def test_a_replica_that_starts_on_an_emptied_etcd_waits_for_the_restore(tm
         assert await empty.text("/configs/a") == "content"
 
 
-@pytest.mark.slow
 async def test_a_deleted_user_cannot_log_in_through_a_replica_without_etcd(tmp_path, links):
     async with start_replicas(tmp_path, links, auth="users") as (cut, healthy, _):
         await start_with_users(lambda **_: asyncio.sleep(0, healthy))
@@ -323,7 +322,6 @@ async def test_a_deleted_user_cannot_log_in_through_a_replica_without_etcd(tmp_p
         assert (await cut.exchange("POST", login))[0] == 403
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "last", ["third", pytest.param(None, marks=pytest.mark.thorough)], ids=["published", "deleted"]
 )

@@ -44,6 +44,8 @@ from rollbook_registry.replication.core.messages import (
 from rollbook_registry.replication.core.outbox import ClusterEvent
 from rollbook_registry.replication.core.write_stream import LeaseCopy, ReplicationStream, RingLog
 
+pytestmark = pytest.mark.slow
+
 
 class ProtocolReplica:
     """A protocol instance and its catalog. Its messages stay in ``out`` until the network delivers them."""
@@ -405,7 +407,6 @@ def test_a_silent_peer_is_lost_after_two_seconds_and_its_leases_are_frozen(clust
     assert cluster.replicas[1].instances[8080].healthy
 
 
-@pytest.mark.slow
 def test_a_quorum_hides_orphans_after_60_seconds(cluster):
     cluster.replicas[0].register("a", an_entry())
     cluster.deliver()
@@ -416,7 +417,6 @@ def test_a_quorum_hides_orphans_after_60_seconds(cluster):
     assert all(r.instances == {} for r in cluster.replicas.values())
 
 
-@pytest.mark.slow
 def test_an_overloaded_replica_keeps_the_orphans_whose_clients_it_turns_away(cluster):
     cluster.replicas[0].register("a", an_entry())
     cluster.deliver()
@@ -431,7 +431,6 @@ def test_an_overloaded_replica_keeps_the_orphans_whose_clients_it_turns_away(clu
     assert cluster.replicas[1].instances == {}
 
 
-@pytest.mark.slow
 def test_entries_of_operators_survive_a_lost_replica(cluster):
     """A node failure can take down the operator and its replica together."""
     cluster.replicas[0].register("a", an_entry(1))
@@ -451,7 +450,6 @@ def test_entries_of_operators_survive_a_lost_replica(cluster):
     assert expiry_state(left[0], "operator", cluster.now) == "goes"
 
 
-@pytest.mark.slow
 def test_an_isolated_replica_keeps_its_catalog_and_redirects_sessions(cluster):
     cluster.replicas[0].register("a", an_entry())
     cluster.deliver()
@@ -466,7 +464,6 @@ def test_an_isolated_replica_keeps_its_catalog_and_redirects_sessions(cluster):
     assert all(ClusterEvent.ISOLATED not in cluster.replicas[o].event_types() for o in (0, 1))
 
 
-@pytest.mark.slow
 def test_clients_that_left_an_isolated_replica_stay_healthy_there(cluster):
     """This is the worst case, in which the partition starts just before the next heartbeat is due."""
     alone = cluster.replicas[2]
@@ -503,7 +500,6 @@ def test_a_minority_hides_a_small_share_of_orphans(cluster):
     assert 1 not in cluster.replicas[2].instances
 
 
-@pytest.mark.slow
 def test_a_minority_hides_no_orphans_of_replicas_that_may_be_alive(cluster):
     cluster.replicas[0].register("a", an_entry(1))
     for n in range(19):
@@ -522,7 +518,6 @@ def expiry_state(replica, lease, now):
     return "turns" if any(h.silent for h in held) else None
 
 
-@pytest.mark.slow
 def test_redirected_clients_stay_listed_until_the_partition_heals(cluster):
     alone = cluster.replicas[2]
     alone.register("a", an_entry(1))
@@ -544,7 +539,6 @@ def test_redirected_clients_stay_listed_until_the_partition_heals(cluster):
     assert expiry_state(alone, "a", cluster.now) == "goes"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("dead", "after_20", "after_35"), [(True, "turns", "goes"), (False, None, None)])
 def test_http_timeouts_are_extended_while_a_replica_is_unreachable(cluster, dead, after_20, after_35):
     here = cluster.replicas[0]
@@ -595,7 +589,6 @@ def test_leases_with_extended_timeouts_are_checked_at_the_normal_interval(cluste
     assert again.at <= cluster.now + 15.0
 
 
-@pytest.mark.slow
 def test_a_reconnected_replica_waits_for_all_peers_before_hiding_orphans(cluster):
     cluster.replicas[0].register("a", an_entry(1))
     cluster.deliver()
@@ -1307,7 +1300,6 @@ def test_the_log_is_limited_by_count_and_by_bytes():
     assert log.writes_after(199, max_records=99, max_bytes=9999) == [write]
 
 
-@pytest.mark.slow
 def test_a_lease_larger_than_a_message_is_split_and_joined(cluster):
     source, target = cluster.replicas[0], cluster.replicas[1]
     source.register("large", *(an_entry(port) for port in range(1, 5001)))
@@ -1328,7 +1320,6 @@ def test_a_lease_larger_than_a_message_is_split_and_joined(cluster):
     )
 
 
-@pytest.mark.slow
 def test_a_full_copy_includes_changes_during_its_transfer():
     """The copy must match the source for any interleaving of parts and later writes."""
     rng = random.Random(5)

@@ -81,6 +81,7 @@ class Cycle:
         self.itself = self
 
 
+@pytest.mark.slow
 def test_pythons_own_full_collections_are_disabled_and_restored(runtime_metrics):
     before, frozen = gc.get_threshold(), gc.get_freeze_count()
     with GarbageCollector(runtime_metrics, interval=0.0):
@@ -140,6 +141,7 @@ def test_no_collection_scans_more_than_a_limited_number_of_old_objects(runtime_m
     assert 0 < max(scanned) <= MAX_OLD_OBJECTS
 
 
+@pytest.mark.slow
 def test_frozen_cycles_are_collected_once_old_objects_are_known_to_form_cycles(runtime_metrics):
     with GarbageCollector(runtime_metrics, interval=1e-9) as collector:
         cycles = [Cycle() for _ in range(2 * MAX_OLD_OBJECTS)]

@@ -29,6 +29,8 @@ from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_registry.tools.records import reencrypt
 from rollbook_registry.tools.records.cli import main
 
+pytestmark = pytest.mark.slow
+
 MARKER = "password=marker-4711"
 LARGEST = base64.b85encode(random.Random(1).randbytes(MAX_CONFIG_BYTES))[:MAX_CONFIG_BYTES]
 """Content so large and incompressible that its old and new records do not fit in one write."""
@@ -203,7 +205,6 @@ async def test_a_key_that_is_removed_too_early_stops_the_registry(run_registry):
             pass
 
 
-@pytest.mark.slow
 async def test_a_value_cannot_be_moved_to_another_record(run_registry, records, data):
     async with run_registry(OLD) as registry:
         for name in ("a", "b"):
@@ -242,7 +243,6 @@ async def test_a_precondition_depends_on_the_value_but_not_on_its_key(tmp_path):
     await store.close()
 
 
-@pytest.mark.slow
 async def test_one_command_enables_rotates_and_disables_encryption(run_registry, records, data, monkeypatch):
     # Most builds of SQLite leave deleted data in free pages, but Debian's does not.
     monkeypatch.setattr(database, "_PRAGMAS", (*database._PRAGMAS, "secure_delete = OFF"))
@@ -309,7 +309,6 @@ async def test_a_full_disk_leaves_the_history_pending(run_registry, records, mon
 # --- backups and moves -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_a_backup_is_encrypted_and_needs_its_key(run_registry, records):
     async with run_registry(OLD) as registry:
         await publish(registry, "a", MARKER)
@@ -334,7 +333,6 @@ async def test_a_backup_is_encrypted_and_needs_its_key(run_registry, records):
         )
 
 
-@pytest.mark.slow
 async def test_records_stay_encrypted_when_they_move_to_etcd_and_back(run_registry, records, data, etcd):
     file, to_etcd = data / "rulings.db", f"--etcd-endpoints={etcd.url}"
     async with run_registry(OLD) as registry:
@@ -363,7 +361,6 @@ async def restart(group, ordinal, keys_file):
     return (await group.ready(ordinal, encryption_keys_file=keys_file))[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_empty", [False, pytest.param(True, marks=pytest.mark.thorough)])
 async def test_replicas_use_a_key_only_once_all_of_them_have_it(tmp_path, etcd, keys, is_empty):
     async with replicas(tmp_path, etcd_endpoints=(etcd.url,)) as group:
@@ -388,7 +385,6 @@ async def test_replicas_use_a_key_only_once_all_of_them_have_it(tmp_path, etcd, 
         assert [replica.server.supervisor.failure for replica in group.running.values()] == [None] * 3
 
 
-@pytest.mark.slow
 async def test_a_new_installation_never_writes_plaintext(tmp_path, etcd, keys):
     (tmp_path / "password").write_text(SECRET)
     settings = {"nacos_auth": True, "nacos_admin_password_file": tmp_path / "password"}
@@ -396,7 +392,6 @@ async def test_a_new_installation_never_writes_plaintext(tmp_path, etcd, keys):
         assert (await describe(await group.start(0, **settings)))["records"] == {OLD_ID: 1}
 
 
-@pytest.mark.slow
 async def test_a_running_registry_stops_if_it_receives_a_record_without_its_key(start, tmp_path, etcd, keys):
     without = await start(data_dir=tmp_path / "a", etcd_endpoints=(etcd.url,))
     await start(data_dir=tmp_path / "b", etcd_endpoints=(etcd.url,), encryption_keys_file=keys(OLD))

@@ -50,6 +50,7 @@ def read_ids(directory, content):
     return read_keys_file(directory / "keys").ids
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
 @pytest.mark.parametrize("is_saved_again", [False, True], ids=["as generated", "edited between steps"])
 @pytest.mark.parametrize("name", SAVED_FILES)

@@ -36,6 +36,8 @@ from rollbook_registry.storage.sqlite import database as sqlite_database
 from rollbook_registry.storage.sqlite import store as module
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
+pytestmark = pytest.mark.slow
+
 
 class RecordingSink(dict):
     """A sink that applies changes to a dictionary and records them in order."""
@@ -218,7 +220,6 @@ async def test_oversized_or_invalid_batch_is_rejected(open_store):
     assert memory == {}
 
 
-@pytest.mark.slow
 async def test_sink_exception_does_not_lose_writes(open_store):
     store, memory = await open_store()
     batches = []
@@ -248,7 +249,6 @@ async def test_closing_completes_accepted_writes_and_rejects_later_ones(open_sto
     await store.close()
 
 
-@pytest.mark.slow
 async def test_cancellation_that_races_with_the_result_is_not_lost(open_store):
     store, _ = await open_store()
     writing = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
@@ -300,7 +300,6 @@ async def test_every_commit_is_flushed(open_store):
 # --- Killing a real process ----------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_kill_loses_no_acknowledged_write_and_leaves_no_partial_batch(tmp_path, open_store):
     batches: list[tuple[int, int, int]] = []
     run_and_kill_repeatedly(
@@ -314,7 +313,6 @@ async def test_kill_loses_no_acknowledged_write_and_leaves_no_partial_batch(tmp_
 # --- Disk failures -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_a_full_disk_rejects_whole_writes_until_there_is_room(tmp_path, open_store):
     outcomes, memory = run_in_subprocess(write_on_a_small_disk, tmp_path)
     assert outcomes[0] == "committed"
@@ -567,7 +565,6 @@ async def expect_open_error(path):
     return caught.value
 
 
-@pytest.mark.slow
 async def test_error_for_a_locked_database_names_the_flag(open_store, path):
     await open_store()
     error = await expect_open_error(path)
@@ -617,7 +614,6 @@ async def test_damaged_file_prevents_startup_and_is_not_modified(path, damage):
     assert path.read_bytes() == bad
 
 
-@pytest.mark.slow
 async def test_flipped_bit_is_detected_or_harmless(path):
     whole = await populate_database(path)
     expected = RecordingSink()

@@ -34,6 +34,7 @@ def budgets(monkeypatch):
     return created
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [8170, 8191, MAX_URL_BYTES])
 @pytest.mark.parametrize("first_piece", [0, 2, 8000])
 async def test_long_url_is_served(registry, connect, size, first_piece):

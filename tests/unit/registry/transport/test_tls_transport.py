@@ -16,6 +16,8 @@ from tests.support.registry.servers import until
 
 from rollbook_registry.transport.tls_transport import start_tls
 
+pytestmark = pytest.mark.slow
+
 LOOPS = ("asyncio", "uvloop")
 
 
@@ -88,7 +90,6 @@ async def test_messages_of_any_size_arrive_unchanged_in_both_directions(link, ve
     assert await asyncio.to_thread(link.read_to_end) == b"".join(messages)
 
 
-@pytest.mark.slow
 async def test_writing_pauses_until_the_client_reads_and_close_sends_everything(link):
     await link.connect()
     sent = 0

@@ -20,6 +20,8 @@ from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.transport.core.trusted_proxies import MAX_HOPS, TrustedProxies
 
+pytestmark = pytest.mark.slow
+
 PROXY, ANN, EVE = "10.0.8.1", "192.0.2.7", "198.51.100.9"
 HERE, ELSEWHERE = ("127.0.0.1",), ("10.0.8.0/24",)
 APP = "/configs/app.yaml"

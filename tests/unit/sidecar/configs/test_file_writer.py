@@ -187,6 +187,7 @@ EDITS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", EDITS)
 def test_edited_files_are_restored_and_updated(unprivileged_path, command):
     directory = ConfigDirectory(unprivileged_path / "configs", 0o640)

@@ -92,6 +92,7 @@ async def site(tmp_path, run):
         yield Site(tmp_path, run, *registries)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cache", ["current", "missing", "older"])
 @pytest.mark.parametrize(
     ("mount", "old", "new"),
@@ -118,6 +119,7 @@ async def test_file_rolls_back_only_when_the_store_confirms_it(site, tmp_path, m
         await until(lambda: site.read() == old, WAIT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cache", ["current", "missing"])
 async def test_file_of_a_deleted_configuration_keeps_its_last_content(site, cache):
     site.mounts = ("marker", "app")
@@ -131,6 +133,7 @@ async def test_file_of_a_deleted_configuration_keeps_its_last_content(site, cach
         assert site.read() == "new"
 
 
+@pytest.mark.slow
 async def test_cache_alone_remembers_a_deletion(site):
     await set_content(site.lagging, "old")
     await site.deliver("old")
@@ -143,6 +146,7 @@ async def test_cache_alone_remembers_a_deletion(site):
         assert (await caller.get("/configs/app"))[1] == "old"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cache", ["current", "missing"])
 async def test_replica_with_the_same_content_confirms_it_during_an_outage(site, cache):
     await set_content(site.lagging, "same")

@@ -195,6 +195,7 @@ EVENTS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "not started"])
 @pytest.mark.parametrize("first", EVENTS, ids=lambda event: event.__name__)
 @pytest.mark.parametrize("length", [2, pytest.param(4, marks=pytest.mark.thorough)])

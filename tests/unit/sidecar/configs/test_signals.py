@@ -92,6 +92,7 @@ def end_startup(monkeypatch):
     return lambda: monkeypatch.setattr(reload, "get_uptime", lambda: get_uptime() + STARTUP_TIME)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrapper", WRAPPERS.values(), ids=WRAPPERS)
 async def test_the_signal_is_delayed_until_a_wrapped_program_installs_its_handler(
     application, wrapper, end_startup
@@ -109,6 +110,7 @@ async def test_the_signal_is_delayed_until_a_wrapped_program_installs_its_handle
     await application.reloads_once(change)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
     [
@@ -151,6 +153,7 @@ async def test_a_shell_trap_runs_even_if_the_child_process_has_no_signal_handler
     await application.reloads_once(Change())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "program", "name"),
     [

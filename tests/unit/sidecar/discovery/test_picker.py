@@ -16,6 +16,8 @@ from rollbook_sidecar.discovery import picker as picker_module
 from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 from rollbook_sidecar.discovery.picker import InstancePicker, PendingReports
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def count_picks(registry, run):
@@ -229,7 +231,6 @@ async def test_picks_prefer_the_configured_cluster(registry, run, count_picks, i
         assert await count_picks(caller, "?prefer_zone=0") == {80: 10, 81: 10}
 
 
-@pytest.mark.slow
 async def test_pod_finds_its_zone_in_the_registry(registry, run, count_picks, instance, service, eventually):
     """The operator derives the zone from the pod's node, so the sidecar has to look it up."""
     mine = instance(8080, cluster="zone-b")
@@ -250,7 +251,6 @@ async def test_pod_finds_its_zone_in_the_registry(registry, run, count_picks, in
         await eventually(stays_in_zone)
 
 
-@pytest.mark.slow
 async def test_pod_finds_its_zone_when_the_operator_reports_it_later(
     registry, run, count_picks, instance, service, eventually
 ):

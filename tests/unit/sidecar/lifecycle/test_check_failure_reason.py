@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.registry.replicas import replicas
@@ -16,6 +17,7 @@ from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
 
+@pytest.mark.slow
 async def test_every_replica_explains_why_the_health_check_fails(tmp_path):
     port, refused = free_port(), "health check is failing (Connection refused)"
     ref = Entry(service="orders", ip="127.0.0.1", port=port).ref

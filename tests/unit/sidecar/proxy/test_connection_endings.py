@@ -19,6 +19,8 @@ from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, at, conn
 from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
 from rollbook_sidecar.transport import http_server
 
+pytestmark = pytest.mark.slow
+
 LOOPS = ("asyncio", "uvloop")
 
 UPLOAD = bytes(8_000_000)
@@ -88,7 +90,6 @@ def upload(client, path):
     return read_response(client)
 
 
-@pytest.mark.slow
 async def test_rejection_during_an_upload(compare):
     def reject(peer):
         peer.recv(100_000, socket.MSG_WAITALL)
@@ -97,7 +98,6 @@ async def test_rejection_during_an_upload(compare):
     await compare(reject, upload, (413, b"too large"), repeat=20)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("buffer_limit", [64 * 1024, len(UPLOAD)])
 async def test_upload_continues_after_an_early_success(compare, monkeypatch, buffer_limit):
     """With the larger limit, much of the body is still in the proxy's buffer after its last write."""

@@ -8,6 +8,8 @@ import random
 import pytest
 from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, connected, port_of
 
+pytestmark = pytest.mark.slow
+
 UNUSUAL_HEADERS = r"""
 Content-Length: %d
 Content-Length:%d
@@ -83,7 +85,6 @@ async def consume_body(head, reader, writer):
     return OK
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_body_never_becomes_a_request(proxy, seed):
     rng = random.Random(seed)

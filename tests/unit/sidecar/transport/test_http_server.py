@@ -10,6 +10,8 @@ import pytest
 from rollbook_sidecar.transport import http_server
 from rollbook_sidecar.transport.http_server import SidecarConnection
 
+pytestmark = pytest.mark.slow
+
 PLAIN = "GET {} HTTP/1.1\r\nHost: localhost\r\n\r\n"
 NON_ASCII = "GET {} HTTP/1.1\r\nHost: localhost\r\nX-Odd: \u00fc\r\n\r\n"
 """This request falls back to aiohttp, because the fast path accepts only visible ASCII."""
@@ -102,7 +104,6 @@ async def test_requests_are_answered_in_order_however_they_arrive(registry, run,
         assert (await raw.read_response())[0] == 200
 
 
-@pytest.mark.slow
 async def test_aiohttp_is_loaded_again_after_a_failure(run, absent_registry, connect, monkeypatch):
     load = http_server._start_aiohttp_server
 
@@ -237,7 +238,6 @@ async def test_connection_close_is_honored(registry, run, connect):
         assert await raw.reader.read() == b""
 
 
-@pytest.mark.slow
 async def test_server_applies_backpressure_to_a_client_that_does_not_read(
     registry, run, connect, service, instance, monkeypatch
 ):

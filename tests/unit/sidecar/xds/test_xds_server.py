@@ -18,6 +18,8 @@ from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.transport.http_server import ListenError
 from rollbook_sidecar.xds import server, watches
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def port(free_port):
@@ -69,7 +71,6 @@ def find_logged(logs, event):
     return [entry for entry in logs if entry["event"] == event]
 
 
-@pytest.mark.slow
 async def test_calls_follow_weights_and_health(xds, registry, port, backends, local):
     a, b, c = backends
     await registry.push("orders", local(a, weight=0.1), local(b, weight=0.1), local(c, weight=0.6))
@@ -264,7 +265,6 @@ async def test_stuck_client_delays_only_one_update(
             assert not acknowledged()
 
 
-@pytest.mark.slow
 async def test_updates_are_coalesced_for_a_client_that_is_not_reading(
     xds, registry, port, instance, until, acknowledged, monkeypatch
 ):
@@ -283,7 +283,6 @@ async def test_updates_are_coalesced_for_a_client_that_is_not_reading(
             assert read_metric(caller, "updates_total") < 6
 
 
-@pytest.mark.slow
 async def test_cached_endpoints_outlast_the_registry_and_a_restart(
     xds, registry, port, backends, local, tmp_path
 ):

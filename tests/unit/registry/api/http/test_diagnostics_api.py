@@ -12,6 +12,8 @@ from tests.support.registry.servers import until
 from rollbook import protocol
 from rollbook_registry.naming.model.merge import MergeRule
 
+pytestmark = pytest.mark.slow
+
 SERVICE = "/services/orders"
 INSTANCES = f"{SERVICE}/instances"
 KEY = "10.0.0.1:8080:DEFAULT"
@@ -83,7 +85,6 @@ async def register_as_operator(registry, **fields):
 # --- events ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_events_of_a_service_are_listed_newest_first(start):
     registry = await start(**SHORT_TIMEOUTS)
     before = time.time()
@@ -130,7 +131,6 @@ async def test_event_carries_the_revision_that_it_produced(registry):
         assert body["revision"] == f"{newest['revision']}.unsettled"
 
 
-@pytest.mark.slow
 async def test_event_history_is_limited_per_service_and_in_total(start):
     registry = await start(max_events=250)
     speaker = await registry.open_raw_session()
@@ -168,7 +168,6 @@ async def test_an_unregistered_instance_is_explained(registry):
     )
 
 
-@pytest.mark.slow
 async def test_explanation_reports_missed_heartbeats_of_an_http_client(start):
     registry = await start(**SLOW_REMOVAL)
     await registry.request("POST", INSTANCES, json=BODY)
@@ -264,7 +263,6 @@ async def test_an_operators_entry_is_explained(registry):
     assert found["because"] == f"it is not listed: {MergeRule.NOT_NAMED.value.removeprefix('not listed: ')}"
 
 
-@pytest.mark.slow
 async def test_instance_of_a_silent_operator_is_explained_as_unconfirmed(start):
     registry = await start(**SLOW_REMOVAL)
     speaker = await registry.open_raw_session()
@@ -300,7 +298,6 @@ async def test_a_terminating_or_fenced_pod_is_explained(registry):
     assert await reasons(registry) == ["pod_closed", "registered"]
 
 
-@pytest.mark.slow
 async def test_protected_instances_are_marked(start):
     registry = await start(**SHORT_TIMEOUTS, self_preservation_share=0.0, self_preservation_floor=0)
     await registry.request("POST", INSTANCES, json=BODY)
@@ -316,7 +313,6 @@ async def test_protected_instances_are_marked(start):
 # --- disagreements ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_a_ready_pod_without_heartbeats_is_reported_until_the_first_one(start):
     registry = await start(**SHORT_TIMEOUTS)
     assert await disagreements(registry) == []
@@ -343,7 +339,6 @@ async def test_slightly_late_sidecar_is_not_reported_as_drift(registry):
     assert registry.catalog.groups.silent_pods, "the pod should be tracked but not yet reported"
 
 
-@pytest.mark.slow
 async def test_fenced_pod_is_reported_while_it_keeps_sending_requests(start):
     registry = await start(**SHORT_TIMEOUTS)
     client = await registry.client(kind="operator")
@@ -362,7 +357,6 @@ async def test_fenced_pod_is_reported_while_it_keeps_sending_requests(start):
     await wait_for_drift(registry, "zombie")
 
 
-@pytest.mark.slow
 async def test_a_long_terminating_pod_is_reported_until_it_is_fenced(start):
     registry = await start(stuck_after=1.0)
     client = await registry.client(kind="operator")

@@ -342,6 +342,7 @@ async def test_invalid_body_registers_nothing(registry, method):
             assert service is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "field"),
     [

@@ -8,6 +8,8 @@ import pytest
 from tests.support.configs.manifests import Cli, config, login, manifest
 from tests.support.registry.logins import SECRET, start_with_users
 
+pytestmark = pytest.mark.slow
+
 RECORDS = [
     config("a", namespace="configs"),
     manifest("GrayRelease", namespace="grays", dataId="a", tag="t", text="x"),
@@ -25,7 +27,6 @@ async def list_names(registry, **options):
     return [each["namespace"] for each in found["namespaces"]]
 
 
-@pytest.mark.slow
 async def test_a_namespace_with_any_kind_of_record_is_listed_everywhere(registry):
     cli = Cli(registry)
     await cli.apply(RECORDS)
@@ -41,7 +42,6 @@ async def test_a_namespace_with_any_kind_of_record_is_listed_everywhere(registry
     assert "<dt>Namespaces</dt><dd>5</dd>" in await registry.text("/console")
 
 
-@pytest.mark.slow
 async def test_deleting_a_namespace_keeps_its_configurations(registry):
     cli = Cli(registry)
     await cli.apply([config("a", namespace="shop"), manifest("Namespace", "shop", title="Shop")])

@@ -13,6 +13,8 @@ from rollbook_registry.api.http.declarations.openapi import build_openapi_docume
 from rollbook_registry.api.http.declarations.parameters import NAMESPACE
 from rollbook_registry.api.http.declarations.route_types import RequestBody, ResponseSpec, Route
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def description(registry):
@@ -36,7 +38,6 @@ def resolve_ref(description, schema):
     return schema
 
 
-@pytest.mark.slow
 async def test_document_is_valid_openapi(description):
     OpenAPIV31SpecValidator(description).validate()
     assert description["openapi"] == "3.1.0"
@@ -53,7 +54,6 @@ async def test_document_describes_exactly_the_served_routes(registry, descriptio
     assert served == {(path, method) for path, method, _ in operations(description)}
 
 
-@pytest.mark.slow
 async def test_allow_header_lists_exactly_the_documented_methods(registry, description):
     for path, item in description["paths"].items():
         where = path.replace("{key}", "10.0.0.1:80").replace("{service}", "orders")
@@ -69,7 +69,6 @@ async def test_path_parameters_are_described(description):
         assert named == set(re.findall(r"{(\w+)}", path)), (method, path)
 
 
-@pytest.mark.slow
 async def test_operations_have_summaries_and_unique_ids(description):
     names = [operation["operationId"] for _, _, operation in operations(description)]
     assert len(set(names)) == len(names)

@@ -11,6 +11,8 @@ from tests.support.registry.catalog import ORDERS, an_entry
 from rollbook.model import Instance
 from rollbook_registry.api.http.services.prometheus_targets import make_metadata_labels, make_target_group
 
+pytestmark = pytest.mark.slow
+
 SD = "/prometheus/sd"
 
 
@@ -149,7 +151,6 @@ async def test_head_response_has_no_body(settled):
     assert (status, body, headers["Content-Type"]) == (200, None, "application/json")
 
 
-@pytest.mark.slow
 async def test_many_targets_are_sent_in_chunks(settled):
     speaker = await settled.open_raw_session()
     await speaker.attach()
@@ -170,7 +171,6 @@ def test_label_collisions_are_resolved_regardless_of_key_order():
     }
 
 
-@pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=5), st.text(max_size=5)))
 def test_labels_are_valid_for_prometheus(metadata):
     instance = Instance(key="k", ip="10.0.0.1", port=1, metadata=metadata)

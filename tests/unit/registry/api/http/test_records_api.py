@@ -17,6 +17,8 @@ from rollbook.model.records import EPOCH_HEADER
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.naming.model.leases import LeaseKind
 
+pytestmark = pytest.mark.slow
+
 SERVICE = "/services/orders"
 INSTANCES = f"{SERVICE}/instances"
 KEY = "10.0.0.1:8080:DEFAULT"
@@ -133,7 +135,6 @@ async def test_a_persistent_instance_is_listed_until_it_is_deleted(registry):
     assert (await registry.problem("DELETE", path))["code"] == "unknown_instance"
 
 
-@pytest.mark.slow
 async def test_a_persistent_instance_needs_no_heartbeats(start):
     registry = await start(unhealthy_after=0.2, remove_after=0.3, heartbeat_interval=0.1, expiry_tick=0.02)
     await write_instance(registry)
@@ -167,7 +168,6 @@ async def test_patch_preserves_omitted_fields(registry, application):
     assert registry.server.checker._instances[ref].target.path == "/up"
 
 
-@pytest.mark.slow
 async def test_an_instance_is_unhealthy_while_it_does_not_listen(registry, application):
     key = f"127.0.0.1:{application.port}:DEFAULT"
     await write_instance(registry, ip="127.0.0.1", port=application.port, check=FAST_CHECK)
@@ -234,7 +234,6 @@ async def test_a_persistent_instance_is_checked_again_after_a_restart(start, app
     await until(lambda: second.catalog.get_service(ORDERS).healthy == 0)
 
 
-@pytest.mark.slow
 async def test_check_results_survive_a_restart_until_checks_contradict_them(start, tmp_path, application):
     first = await start()
     await write_instance(
@@ -886,7 +885,6 @@ async def auth_registry(start, key):
         )
 
 
-@pytest.mark.slow
 async def test_records_are_public_but_only_administrators_and_the_operator_can_write(auth_registry, key):
     allowed_tokens = {
         "administrator": key.token(uid="", account="ops/admin"),
@@ -985,7 +983,6 @@ async def test_concurrent_changes_are_all_kept(registry):
     assert (entry.weight, entry.enabled, entry.metadata, definition.check.port) == (7.0, False, {"a": "1"}, 9)
 
 
-@pytest.mark.slow
 async def test_a_change_does_not_restore_a_record_deleted_at_the_same_time(registry):
     for _ in range(20):
         await write_instance(registry)
@@ -1036,7 +1033,6 @@ async def test_an_update_with_permanent_conflicts_fails(registry):
     assert registry.catalog.durable_records.persistent_instances[a_ref()].entry.enabled
 
 
-@pytest.mark.slow
 async def test_catalog_and_store_agree_after_concurrent_writes(start):
     first = await start()
 

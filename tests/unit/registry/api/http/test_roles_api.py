@@ -20,6 +20,8 @@ from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleReco
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.record_kinds import RECORD_CODEC
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "correct horse"
 ANN = make_user_identity("ann", admin=False)
 READERS = {"users": ["ann"], "grants": [{"access": "read", "namespace": "shop", "data_id": "orders-*"}]}
@@ -170,7 +172,6 @@ async def test_role_change_applies_to_new_requests_and_pending_long_polls(regist
     assert (await registry.problem("GET", url, headers=ann))["code"] == "forbidden"
 
 
-@pytest.mark.slow
 async def test_sdk_receives_config_updates_only_while_it_has_read_access(registry, monkeypatch):
     """Without access, the SDK keeps the last content and reports the error. It catches up afterward."""
     monkeypatch.setattr("rollbook.timeouts.REFUSAL_RETRY_INTERVAL", 0.2)
@@ -194,7 +195,6 @@ async def test_sdk_receives_config_updates_only_while_it_has_read_access(registr
         assert config.problem is None
 
 
-@pytest.mark.slow
 async def test_permissions_of_pods_and_service_accounts_list_their_sources(start):
     key = Key("k1")
     async with ApiServer(key).server as server:
@@ -276,7 +276,6 @@ def make_page(*items, total=None):
     }
 
 
-@pytest.mark.slow
 async def test_nacos_users_get_roles_with_permissions(registry, nacos):
     made = await nacos("POST", "/auth/roles", role="dev", username="ann")
     assert made == {"code": 200, "message": None, "data": "add role ok!"}
@@ -375,7 +374,6 @@ async def test_role_admin_maps_to_the_administrator_flag(registry, nacos):
     )
 
 
-@pytest.mark.slow
 async def test_regular_user_cannot_access_roles_through_the_nacos_api(registry, nacos):
     await nacos("POST", "/auth/roles", role="dev", username="ann")
     ann = {"username": "ann", "password": PASSWORD}

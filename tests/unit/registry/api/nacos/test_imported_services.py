@@ -28,6 +28,7 @@ async def test_a_persistent_instance_replaces_a_copy_that_is_still_registered(ap
     assert (await nacos.ask("POST", "/ns/service", serviceName="db")).status == 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["POST", "PUT"])
 @pytest.mark.parametrize(("first", "second"), [("true", "false"), ("false", "true")])
 async def test_first_migrated_instance_determines_service_persistence(api, method, first, second):

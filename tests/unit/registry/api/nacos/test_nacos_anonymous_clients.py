@@ -31,6 +31,8 @@ from rollbook_registry.naming.model.record_kinds import (
 )
 from rollbook_registry.naming.reports.record_creators import is_administrator_record
 
+pytestmark = pytest.mark.slow
+
 INSTANCE = {"serviceName": "orders", "ip": "127.0.0.1", "port": 8080}
 PERSISTENT = {**INSTANCE, "ephemeral": "false"}
 SETTINGS = "/services/orders/settings"

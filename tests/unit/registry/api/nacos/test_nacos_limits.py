@@ -25,6 +25,8 @@ from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeTarget
 from rollbook_registry.discovery.checks.probes import Prober
 
+pytestmark = pytest.mark.slow
+
 # --- instances ---------------------------------------------------------------------------------------------
 
 LARGEST_METADATA = {
@@ -64,7 +66,6 @@ async def test_instances_are_replicated(tmp_path):
         assert await list_instances(second) == INSTANCES
 
 
-@pytest.mark.slow
 async def test_sdk_registers_more_metadata_than_fits_in_one_frame(registry):
     client = await registry.client()
     async with client.register(*(an_entry(n + 1, metadata=LARGEST_METADATA) for n in range(130))):
@@ -78,7 +79,6 @@ async def test_batch_update_has_a_limit_for_all_copies_of_the_metadata(registry)
     assert (answer.status, "update fewer instances" in answer.body) == (400, True)
 
 
-@pytest.mark.slow
 async def test_instances_can_be_inspected_and_removed(registry):
     await register_all(registry)
     assert await list_instances(registry) == INSTANCES
@@ -124,7 +124,6 @@ def test_every_loopback_address_needs_no_authentication(host):
 # --- pages -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_service_lists_return_the_requested_page_size(registry):
     registry.core.apply(
         lambda catalog, now: [
@@ -139,7 +138,6 @@ async def test_service_lists_return_the_requested_page_size(registry):
     assert len(await Nacos(registry).ok("GET", "/ns/catalog/services", withInstances="true", **page)) == 620
 
 
-@pytest.mark.slow
 async def test_configuration_lists_return_the_requested_page_size(registry):
     assert (await upload_zip(registry, make_zip({f"G/{n}": "a" for n in range(620)})))[0] == 200
     for version, path in (
@@ -195,7 +193,6 @@ async def test_default_values_sent_by_sdks_do_not_clear_stored_details(registry,
 # --- imports and exports -----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_concurrent_imports_and_exports_all_succeed(registry):
     imports = [upload_zip(registry, make_zip({f"G/{n}": "a" * 100_000})) for n in range(20)]
     assert [body["data"]["succCount"] for _, body in await asyncio.gather(*imports)] == [1] * 20
@@ -203,7 +200,6 @@ async def test_concurrent_imports_and_exports_all_succeed(registry):
     assert [response[0] for response in await asyncio.gather(*exports)] == [200] * 60
 
 
-@pytest.mark.slow
 async def test_stalled_upload_does_not_block_other_imports(registry, connect, monkeypatch):
     monkeypatch.setattr(zip_uploads, "UPLOAD_IDLE_TIMEOUT", 0.5)
     stalled = await connect(registry.server.http_port)

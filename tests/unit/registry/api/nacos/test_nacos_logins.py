@@ -16,6 +16,8 @@ from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.configs.core.write_request import Author
 
+pytestmark = pytest.mark.slow
+
 INSTANCE = {"serviceName": "orders", "ip": "10.0.0.1", "port": 8080}
 PASSWORD = "correct horse"
 LOGINS = ("/auth/users/login", "/auth/login")

@@ -14,6 +14,8 @@ from yarl import URL
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth.core.role_records import RoleRecord
 
+pytestmark = pytest.mark.slow
+
 INSTANCE = {"serviceName": "orders", "ip": "127.0.0.1", "port": 8080}
 CONFIG = {"dataId": "app.yaml", "group": "G", "groupName": "G"}
 PERMISSION = {"role": "team", "resource": "shop:*:config/*", "action": "r"}

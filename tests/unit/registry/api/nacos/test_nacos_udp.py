@@ -13,6 +13,8 @@ from tests.support.registry.servers import until
 
 from rollbook_registry.api.nacos.udp import MAX_ACK_BYTES, NacosUdpCodec, supports_udp_push
 
+pytestmark = pytest.mark.slow
+
 INSTANCE = {"serviceName": "orders", "ip": "10.0.0.1"}
 FORMS = {"text": str, "number": int}
 
@@ -157,7 +159,6 @@ async def test_long_lists_are_compressed(registry, listen):
     assert sizes[True] == b"\x1f\x8b"
 
 
-@pytest.mark.slow
 async def test_retried_push_contains_the_latest_list(start, listen):
     registry = await start(udp_retry=0.05, udp_tries=100)
     client = await listen(None)

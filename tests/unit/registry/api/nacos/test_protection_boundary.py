@@ -17,6 +17,7 @@ def test_every_whole_percentage_is_reached_exactly_at_its_boundary():
         assert reached == list(range(percent + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("healthy", "total", "threshold", "expected"),
     [

@@ -43,6 +43,7 @@ def test_the_canary_is_spread_over_a_short_list():
     assert {each.weight for each in entries} == {1}
 
 
+@pytest.mark.slow
 def test_the_share_holds_at_any_scale_and_the_list_stays_bounded():
     rng = random.Random(1)
     for _ in range(200):

@@ -134,6 +134,7 @@ class Simulation:
             await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(25), 32, 74])
 async def test_client_converges_on_the_current_content_and_never_regresses(tmp_path, seed):
     async with open_config_center(tmp_path, auth="none") as center:

@@ -249,6 +249,7 @@ async def test_nan_timeout_is_rejected(registry):
     assert problem.field == "timeout"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "frame",
     [

@@ -27,6 +27,8 @@ from rollbook_registry.discovery.checks.core.verdict import (
 from rollbook_registry.discovery.checks.metrics import CheckMetrics
 from rollbook_registry.discovery.checks.probes import Prober
 
+pytestmark = pytest.mark.slow
+
 PASSED = ProbeResult(ProbeOutcome.PASSED)
 REFUSED = ProbeResult(ProbeOutcome.REFUSED, "refused")
 DEFAULT = Check(interval=10.0, timeout=1.0, failures=2, successes=1)
@@ -324,7 +326,6 @@ async def test_inconclusive_results_are_counted_and_change_nothing(harness, find
     assert harness.checker._instances[harness.verdicts[0].ref].evaluator.alive is True
 
 
-@pytest.mark.slow
 async def test_probe_exception_is_inconclusive(harness):
     harness.define(1)
     assert await harness.check(ZeroDivisionError("oh"), after=0) == []
@@ -440,7 +441,6 @@ async def test_verdicts_track_a_real_server_starting_and_stopping():
     ]
 
 
-@pytest.mark.slow
 async def test_unresponsive_instances_use_a_limited_number_of_connections():
     verdicts, opened = [], []
     max_in_flight = 0

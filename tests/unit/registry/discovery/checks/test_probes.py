@@ -143,6 +143,7 @@ def full_backlog_port():
         yield port
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["tcp", "http"])
 async def test_an_unaccepted_connection_times_out(full_backlog_port, kind):
     answer = await run_probe(ProbeTarget(kind, "127.0.0.1", full_backlog_port, "/"), timeout=SHORT)
@@ -280,6 +281,7 @@ async def test_a_slow_response_within_the_timeout_passes(instance):
     assert await check == ProbeResult(ProbeOutcome.PASSED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "beginning", [b"", b"HTTP/1.1 200 OK", b"HTTP/1.1 100 Continue\r\nX: y\r\n"], ids=["none", "half", "1xx"]
 )

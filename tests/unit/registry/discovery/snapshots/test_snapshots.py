@@ -31,6 +31,8 @@ from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import LeaseKind, PodRecord
 
+pytestmark = pytest.mark.slow
+
 WALL = 1_000_000.0
 
 
@@ -427,7 +429,6 @@ async def test_a_failing_disk_is_logged_once_counted_and_tried_again(
     assert len(list(tmp_path.glob("journal-*"))) <= 1
 
 
-@pytest.mark.slow
 async def test_a_hanging_disk_does_not_stop_the_registry(start_harness, tmp_path, monkeypatch):
     """Writes hang, for example, while the file system is frozen for a volume snapshot."""
     harness = await start_harness()
@@ -498,7 +499,6 @@ async def test_long_journal_triggers_a_snapshot_and_is_limited_in_size(start_har
     assert len(SnapshotDirectory(tmp_path).load_files(WALL).state.pods) == 1100
 
 
-@pytest.mark.slow
 async def test_periodic_saving_survives_an_unexpected_exception(start_harness, monkeypatch):
     monkeypatch.setattr(save_and_load, "MIN_PAUSE", 0.01)
     harness = await start_harness(interval=0.01)
@@ -657,7 +657,6 @@ class RestartModel:
         self.since = {key: self.since[key] for key in after}
 
 
-@pytest.mark.slow
 @settings(max_examples=150)
 @given(steps=st.lists(steps, max_size=60))
 def test_restart_restores_saved_instances_but_never_removed_instances(steps, tmp_path_factory):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.programs.retained_memory import measure_retained_mib
@@ -42,6 +43,7 @@ def test_the_log_matches_a_list_for_each_key(operations):
     assert log._bytes == sum(len(buffer) - 1 for buffer in log._buffers)
 
 
+@pytest.mark.slow
 def test_long_records_are_evicted_before_the_capacity_is_reached():
     log = PackedLog(int, str, capacity=1000)
     assert measure_retained_mib(lambda n: log.append(n, "x" * 100_000), 400) < 24
@@ -74,6 +76,7 @@ def test_a_record_that_was_popped_and_added_again_expires_in_its_new_place():
     assert (len(log), list(log.iterate_keys())) == (0, [])
 
 
+@pytest.mark.slow
 def test_records_create_no_objects_for_the_garbage_collector():
     log = PackedLog(tuple[str, int], list[int], capacity=5000)
     gc.collect()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.support.registry.catalog import a_ref, key_of
 
 from rollbook_registry.naming.model.events import EventReason
@@ -63,6 +64,7 @@ def test_busy_service_does_not_evict_events_of_other_services():
     assert len(event_ports(history, "busy")) == MAX_EVENTS_PER_SERVICE
 
 
+@pytest.mark.slow
 def test_event_count_stays_accurate_across_evictions():
     history = EventHistory(50)
     for n in range(2000):

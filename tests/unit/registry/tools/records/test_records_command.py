@@ -31,6 +31,8 @@ from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_registry.tools.records.cli import main
 from rollbook_registry.tools.records.import_plan import plan_import
 
+pytestmark = pytest.mark.slow
+
 MIXED = {
     "instance/public/g/s/1.2.3.4:80:C": b'{"entry":{"ip":"1.2.3.4"}}',
     "user/nacos": b'{"admin": true,  "n":1e3}',
@@ -59,7 +61,6 @@ def exported(found):
     return b"".join(encode_export(found))
 
 
-@pytest.mark.slow
 @given(st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), st.binary()))
 def test_an_export_restores_the_same_bytes(found):
     assert read(b"".join(encode_export(found))) == found
@@ -410,7 +411,6 @@ def test_an_export_names_unreadable_records(tmp_path):
     ) in output
 
 
-@pytest.mark.slow
 def test_records_are_moved_from_the_file_to_etcd_and_back(tmp_path, server):
     many = {f"instance/{n}": b'{"n":%d}' % n for n in range(300)}
     fill(tmp_path / "rulings.db", many)
@@ -427,7 +427,6 @@ def test_records_are_moved_from_the_file_to_etcd_and_back(tmp_path, server):
     assert run("export", tmp_path / "rulings.db").stdout_bytes == exported
 
 
-@pytest.mark.slow
 def test_move_does_not_overwrite_conflicting_values_in_etcd(tmp_path, server):
     fill(tmp_path / "rulings.db", {"a": b"1", "b": b"1"})
     server.etcd.commit({b"/rollbook/a": b"2"})
@@ -437,7 +436,6 @@ def test_move_does_not_overwrite_conflicting_values_in_etcd(tmp_path, server):
     assert list(server.etcd.at()) == [b"/rollbook/a"]
 
 
-@pytest.mark.slow
 def test_unusable_store_location_is_reported(tmp_path, server):
     assert "--etcd-endpoints" in run("export", "etcd", status=2).stderr
     assert "nothing.db does not exist" in run("export", tmp_path / "nothing.db", status=2).stderr
@@ -472,7 +470,6 @@ def data_dir(request, tmp_path, monkeypatch):
     return directory
 
 
-@pytest.mark.slow
 def test_the_file_of_a_running_registry_is_backed_up_and_restored(data_dir):
     fill(data_dir / "rulings.db", MIXED)
     at = ("--data-dir", data_dir)
@@ -520,7 +517,6 @@ def test_the_socket_of_a_killed_registry_is_ignored(data_dir):
     assert read(run("export", path, status=1).stdout_bytes) == MIXED
 
 
-@pytest.mark.slow
 def test_records_are_not_moved_out_of_a_running_registry(tmp_path, server):
     path = tmp_path / "rulings.db"
     fill(path, MIXED)
@@ -529,14 +525,12 @@ def test_records_are_not_moved_out_of_a_running_registry(tmp_path, server):
     assert "in use by another process" in result.stderr
 
 
-@pytest.mark.slow
 def test_a_file_in_use_without_a_socket_is_reported(tmp_path):
     path = tmp_path / "a.db"
     _, result = while_open(path, lambda: run("export", path, status=1), offer=False)
     assert "in use by another process" in result.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("store", ["sqlite", "etcd"])
 async def test_reset_password_takes_effect_in_a_running_registry(start, server, tmp_path, store):
     in_etcd = store == "etcd"
@@ -561,7 +555,6 @@ async def test_reset_password_takes_effect_in_a_running_registry(start, server, 
     assert (await registry.request("GET", "/users", token=new))[0] == 200
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("store", ["sqlite", "etcd"])
 async def test_resets_are_audited_once_even_if_the_registry_is_stopped(server, tmp_path, store):
     settings = {"etcd_endpoints": (server.url,)} if store == "etcd" else {}

@@ -24,6 +24,8 @@ from rollbook_registry.transport.core import incomplete_grpc_messages
 from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
 from rollbook_registry.transport.grpc import backpressure, connection
 
+pytestmark = pytest.mark.slow
+
 MIB = 1024 * 1024
 
 
@@ -118,7 +120,6 @@ def large_config(n):
     return {"dataId": f"large-{n}", "group": "DEFAULT_GROUP", "content": f"{n:08}" * (MIB // 8)}
 
 
-@pytest.mark.slow
 async def test_parallel_large_reads_and_writes_all_succeed(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
     async with connected(registry.server.grpc_port) as raw:
@@ -208,7 +209,6 @@ async def test_malformed_request_fails(start, connect, path, data, error):
     assert len(registry.server.nacos_grpc._port.incomplete_messages) == 0
 
 
-@pytest.mark.slow
 async def test_request_that_never_arrives_is_rejected(start):
     registry = await start(nacos_grpc=True, grpc_port=0, request_timeout=0.2)
     async with connected(registry.server.grpc_port) as raw:
@@ -219,7 +219,6 @@ async def test_request_that_never_arrives_is_rejected(start):
         assert (await raw.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
 
 
-@pytest.mark.slow
 async def test_error_for_an_unknown_method_names_it(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
     async with connected(registry.server.grpc_port) as raw:
@@ -228,7 +227,6 @@ async def test_error_for_an_unknown_method_names_it(start):
         assert ended.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-@pytest.mark.slow
 async def test_client_with_a_zero_flow_control_window_is_disconnected(start, connect):
     registry = await start(nacos_grpc=True, grpc_port=0, write_timeout=0.4)
     raw = await connect(registry.server.grpc_port)
@@ -240,7 +238,6 @@ async def test_client_with_a_zero_flow_control_window_is_disconnected(start, con
     assert read_metric_value(registry, "rollbook_connections_closed_total", reason="not_reading") == 1
 
 
-@pytest.mark.slow
 async def test_connection_without_calls_is_closed(start, monkeypatch):
     registry = await start(nacos_grpc=True, grpc_port=0)
     port = registry.server.nacos_grpc._port
@@ -255,7 +252,6 @@ async def test_connection_without_calls_is_closed(start, monkeypatch):
         )
 
 
-@pytest.mark.slow
 async def test_large_list_reaches_its_subscriber(start):
     """The list is larger than the client's HTTP/2 flow control windows."""
     registry = await start(nacos_grpc=True, grpc_port=0)

@@ -10,6 +10,8 @@ from tests.support.nacos.grpc_client import RawGrpcClient, an_instance, connecte
 
 from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
+pytestmark = pytest.mark.slow
+
 JAVA, GO = "Nacos-Java-Client:v2.5.1", "Nacos-Go-Client:v2.3.2"
 PYTHON_2, PYTHON_3 = "Nacos-Python-Client:v2.0.0", "Nacos-Python-Client:v3.2.0"
 
@@ -61,7 +63,6 @@ async def test_requests_from_another_host_are_rejected(registry):
         assert ports((await raw.subscribe())[1]["serviceInfo"]) == [1]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("proxied")
 async def test_only_one_of_two_clients_that_start_together_is_admitted(registry, monkeypatch):
     monkeypatch.setattr("rollbook_registry.api.nacos.grpc.unary_calls.SETUP_REQUEST_WAIT", 3600.0)

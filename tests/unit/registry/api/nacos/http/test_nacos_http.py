@@ -907,6 +907,7 @@ async def test_health_can_be_set_in_a_cluster_without_checks(start):
     await nacos.ok("PUT", "/ns/health/instance", **INSTANCE, healthy="false")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [

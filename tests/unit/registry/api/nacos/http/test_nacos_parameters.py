@@ -19,6 +19,8 @@ from rollbook_registry.api.nacos.http.parameters import (
 )
 from rollbook_registry.api.nacos.http.response_formats import ENVELOPE, V1
 
+pytestmark = pytest.mark.slow
+
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 NAMES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=8)
 
@@ -27,7 +29,6 @@ def normalize(text):
     return text.strip() or ""
 
 
-@pytest.mark.slow
 @given(pairs=st.lists(st.tuples(NAMES, TEXT), max_size=6), split=st.integers(0, 6))
 def test_encoded_parameters_are_decoded_from_query_and_form(pairs, split):
     read = Parameters(urlencode(pairs[:split]), urlencode(pairs[split:], quote_via=quote))
