@@ -20,6 +20,8 @@ from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.runtime.essential_tasks import TaskFailure
 
+pytestmark = pytest.mark.slow
+
 INSTANCE = {"serviceName": "orders", "ip": "10.0.0.1", "port": 8080}
 HOST = {
     "instanceId": "10.0.0.1#8080#DEFAULT#DEFAULT_GROUP@@orders",
@@ -477,7 +479,6 @@ async def test_endpoint_is_found_in_any_cluster(registry, nacos):
     assert not registry.catalog.durable_records.persistent_instances
 
 
-@pytest.mark.slow
 async def test_heartbeat_cost_does_not_depend_on_the_services_size(start):
     """Otherwise, re-registration of a fleet by heartbeats would take quadratic time."""
     # On a busy machine the first instances would expire before the last ones register.
@@ -596,7 +597,6 @@ async def test_metadata_batch_changes_persistent_instances(nacos):
     assert {h["weight"] for h in hosts} == {3.0}
 
 
-@pytest.mark.slow
 async def test_metadata_batch_is_committed_together(registry, nacos):
     for port in range(1, 41):
         await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}))
@@ -642,7 +642,6 @@ async def test_unreadable_metadata_batch_changes_nothing(registry, nacos):
     assert not registry.catalog.durable_records.overrides
 
 
-@pytest.mark.slow
 async def test_metadata_batch_over_the_limit_is_rejected_early(registry, nacos, monkeypatch):
     await nacos.ok("POST", "/ns/instance", **INSTANCE)
     monkeypatch.setattr(instance_handlers, "_make_ref", None)
@@ -907,7 +906,6 @@ async def test_health_can_be_set_in_a_cluster_without_checks(start):
     await nacos.ok("PUT", "/ns/health/instance", **INSTANCE, healthy="false")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
@@ -1132,7 +1130,6 @@ async def test_health_endpoints(registry):
         assert await Nacos(registry, "v3").ok("GET", f"/admin/core/state/{health}") == "ok"
 
 
-@pytest.mark.slow
 async def test_namespaces_are_created_updated_and_deleted(registry, nacos, nacos2):
     namespace = {"customNamespaceId": "dev", "namespaceName": "Development", "namespaceDesc": "for all"}
     assert await nacos.ok("POST", "/console/namespaces", **namespace) is True
@@ -1188,7 +1185,6 @@ async def test_page_size_may_be_javas_largest_integer(nacos, nacos2):
     assert (await nacos2.ok("GET", "/ns/service/list", **most))["services"] == ["orders"]
 
 
-@pytest.mark.slow
 async def test_unknown_paths_get_nacos_errors(registry):
     for version, method, path, status, text in [
         ("v1", "GET", "/ns/nosuch", 501, "no such api:GET:/nacos/v1/ns/nosuch"),
@@ -1209,7 +1205,6 @@ async def test_paths_may_end_with_a_slash(nacos, nacos2):
     assert len((await nacos2.ok("GET", "/ns/instance/list/", serviceName="orders"))["hosts"]) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/nacos", "/nacos/", "/nacos/index.html"])
 async def test_nacos_console_url_redirects_to_the_console(registry, path):
     async with aiohttp.ClientSession() as session, session.get(registry.url + path) as response:
@@ -1268,7 +1263,6 @@ async def test_instance_limit_gets_nacos_error(start):
     assert "--max-instances" in answer.body
 
 
-@pytest.mark.slow
 async def test_internal_error_gets_nacos_error(registry, nacos, monkeypatch):
     monkeypatch.setattr(registry.server.registry.catalog.services, "services_in", lambda *_: 1 / 0)
     answer = await nacos.ask("GET", "/ns/service/list", pageNo=1, pageSize=1)
