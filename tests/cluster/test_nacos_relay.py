@@ -151,7 +151,7 @@ def assert_outsider_is_denied(stage, target, services):
 def test_only_the_annotation_is_needed(
     framework, services, files, release, stages, cluster, kubectl, namespace, tmp_path
 ):
-    # Start both copies before any calls are sent, so that the JVMs that are starting cannot delay them.
+    # Start both copies before sending any calls, so that JVM startup cannot delay the calls.
     copies = [(stage, *framework(files, settings_file)) for settings_file, stage in stages.items()]
     for stage, *deployments in copies:
         stage.apply(published("greeting", "greeting: hello"))
@@ -182,7 +182,8 @@ def test_only_the_annotation_is_needed(
         replace_ca(release, Authority(tmp_path, framework.__name__))
         change_greeting(loads, "good evening")
 
-        # The callers could be relying on their caches, but only a working subscription finds a new provider.
+        # Calls could be succeeding from cached addresses. Finding a new provider proves that the
+        # subscriptions still work.
         assert_password_is_not_logged(release, migrated)
         for load in loads:
             load.roll()

@@ -199,7 +199,7 @@ async def test_only_a_pod_that_has_been_ready_counts_toward_the_protection_thres
     scene.second.core.apply(
         lambda catalog, now: catalog.record_changes.apply_durable_records([settings], now)
     )
-    await scene.create_pod(ready=False)
+    await scene.create_pod(ready=False, **{"readiness-gate": "false"})
     await scene.start_application()
     assert await scene.offered() == [OTHER_PORT]
     await scene.wait_for_event("NoReadinessProbe")

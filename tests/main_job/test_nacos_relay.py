@@ -188,6 +188,9 @@ async def test_http_client_changes_only_the_instances_at_its_own_address(scene):
     assert scene.instances() == []
     # The relay does not expose the console or the native API.
     assert [(await scene.http("GET", path))[0] for path in ("/console", "/metrics")] == [404, 404]
+    assert [(await scene.http("GET", path))[0] for path in ("/nacos", "/nacos/", "/nacos/index.html")] == [
+        200
+    ] * 3
 
 
 async def test_pod_reads_its_namespace_and_what_roles_grant_and_is_named_in_the_audit_trail(scene):
@@ -513,6 +516,7 @@ async def test_a_denial_names_what_would_grant_access(scene):
     await ask_about_config(client, "ConfigQueryRequest", tenant="bank")
     assert (await remedy()).endswith("--service-account shop/default --read 'bank/*/*'")
     await scene.http("POST", "/nacos/v1/cs/configs", tenant="bank", group="G", dataId="a", content="a")
+    assert "--read 'bank/*/*'\nTo grant access" in await remedy()
     assert (await remedy()).endswith("--write 'bank/G/*'")
     await register(client, namespace="bank")
     assert '"shop=bank/*" to the chart value kubernetesNamespaces' in await remedy()

@@ -11,6 +11,7 @@ import contextlib
 import importlib.util
 import io
 import os
+import re
 import shutil
 import tempfile
 import zipfile
@@ -68,6 +69,12 @@ if TYPE_CHECKING:
 ALL_GROUPS: Final = "*"
 
 MAX_PLAN_ROWS: Final = 20
+
+_SERVER_ADDRESS: Final = re.compile(
+    rb"""(?i)(?:server-?addr["']?[ \t]{0,8}[:=][ \t"']{0,8}|nacos://)(?:http://)?+"""
+    rb"(?!127\.|localhost\b)([\w.-]{1,253}(?::\d{1,5})?)"
+)
+"""An address in a configuration overrides the one that the webhook gives to a pod."""
 
 
 class _PlannedImport(NamedTuple):
@@ -367,7 +374,7 @@ async def _publish_all(
     note: str | None,
 ) -> None:
     for item in track_progress(planned, "Checking syntax"):
-        _check_syntax(archive, item)
+        _check_content(archive, item)
     await warn_of_all_kept_clients(api, {_locate(api, item.config) for item in planned})
     question = "Apply these changes?"
     if isinstance(archive, ConfigArchive) and not yes:
@@ -388,12 +395,18 @@ def _read_again(archive: _Source, item: _PlannedImport) -> bytes:
         raise click.ClickException(problem.detail) from None
 
 
-def _check_syntax(archive: _Source, item: _PlannedImport) -> None:
+def _check_content(archive: _Source, item: _PlannedImport) -> None:
     config = item.config
     if not config.encrypted_data_key:
         stored_type = config.details.get("type") or item.present_type or config.type
+        text = _read_again(archive, item)
         with contextlib.suppress(UnicodeDecodeError):  # Publishing reports invalid UTF-8.
-            warn_of_syntax_error(config.name, _read_again(archive, item), stored_type)
+            warn_of_syntax_error(config.name, text, stored_type)
+        if servers := sorted({found.decode() for found in _SERVER_ADDRESS.findall(text)}):
+            _warn(
+                f"{config.name} names the server {', '.join(servers)}. If that is a Nacos server, remove the "
+                "setting, or add its host name to the chart value replacedNacosServers"
+            )
 
 
 async def _publish(api: ApiClient, archive: _Source, item: _PlannedImport, note: str | None) -> None:

@@ -69,7 +69,7 @@ class ConnectionProblem(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe(self) -> str:
         if self.denial:
-            return f"the registry denied a request of the application: {self.denial}"
+            return f"the registry denied a request in the last 10 minutes: {self.denial}"
         return "the application's Nacos client has not connected to the registry"
 
 

@@ -54,7 +54,7 @@ class ReportedState(StrEnum):
 
 
 class InstancesState(StrEnum):
-    """The combined state of a pod's instances, which a barrier can require."""
+    """The combined state of a pod's instances. A barrier request can specify the state that it requires."""
 
     UNKNOWN = "unknown"  # the operator has not reported the pod
     NONE = "none"  # the application has not registered a port

@@ -131,10 +131,11 @@ class RolloutJudge:
         *,
         is_fix: bool,
     ) -> None:
-        """Resume watching targets that were selected at ``since``, and blame later failures on the content.
+        """Resume watching the targets that were selected at the time ``since``.
 
-        The ``missing`` targets have no connected client, and the step waits for them to reconnect. If
-        ``is_fix`` is true, the clients may still be recovering from an earlier failure.
+        Any failure after that time is attributed to the new content. The ``missing`` targets have no
+        connected client, and the step waits for them to reconnect. If ``is_fix`` is true, the clients may
+        still be recovering from an earlier failure.
         """
         self.targets, self._is_fix = dict.fromkeys(targets), is_fix
         for target in missing:

@@ -84,7 +84,7 @@ def has_lost_readiness(pod: Mapping[str, Any]) -> bool:
 
 
 def _is_application_ready(pod: Mapping[str, Any]) -> bool:
-    """Return whether the pod is ready if Rollbook's own containers are ignored.
+    """Return whether the pod is ready, ignoring Rollbook's own containers.
 
     A restart of the sidecar makes the pod unready, but it must not hide a working application.
     """
@@ -117,7 +117,7 @@ def has_default_gate(pod: Mapping[str, Any]) -> bool:
 
 
 def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the reason and the note of an Event for each setting that can fail calls during a rollout."""
+    """Yield an Event reason and note for each setting that can cause calls to fail during a rollout."""
     spec = pod["spec"]
     if not spec.get("readinessGates") and not has_readiness_probe(spec):
         yield (

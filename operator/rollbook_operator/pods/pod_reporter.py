@@ -55,13 +55,13 @@ REGISTRATION_TIME: Final = 2.0
 GATE_WARNING_DELAY: Final = 30.0
 
 DEFAULT_GATE_TIMEOUT: Final = 120.0
-"""Seconds after which a gate that was added by default opens anyway, because the pod may never register."""
+"""Seconds to wait for a registration before opening a default gate, because the pod may never register."""
 
 STOPPED_RETENTION: Final = 5.0
 """Seconds to keep reporting a pod that is gone, so that all replicas remove its instances first."""
 
 TERMINATION_LEEWAY: Final = 30.0
-"""Seconds after the end of its grace period at which a pod is considered gone and its address reusable."""
+"""Seconds to wait after a pod's grace period before assuming that it is gone and its address is free."""
 
 HOST_NETWORK_NOTE: Final = (
     f"despite {NACOS_CLIENT}, the application's instances do not follow the pod's readiness and are not "

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class RelayLostError(ConnectionError):
-    """The sidecar's connection ended although the application had not closed its own."""
+    """The connection to the sidecar was lost before the application closed its connection."""
 
 
 class RelayTransport(asyncio.Transport):

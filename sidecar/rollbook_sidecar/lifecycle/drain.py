@@ -179,7 +179,8 @@ class Drain:
         log.info("drained", outcome=outcome, waited=result.waited, lingered=result.lingered)
         self._completed_at_pod_end = self._pod_terminating
         if not self._pod_terminating:
-            # The application receives SIGTERM after the linger time, so its grace period starts now.
+            # The drain has finished, so the application is about to receive SIGTERM. Start timing its grace
+            # period now.
             self.on_drain_end()
             if self._nacos_instances is not None:
                 self._nacos_instances.expect_restart()

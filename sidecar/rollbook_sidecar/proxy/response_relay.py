@@ -126,8 +126,8 @@ class RelayedResponse:
                 while data := await payload.readany():
                     await write(headers.frame_body_part(data, chunked=self._chunked))
             except UpstreamError:
-                # Pass on what arrived before the failure, which may explain it, without waiting for the
-                # client.
+                # Forward the data that arrived before the failure, because it may explain what went wrong. Do
+                # not wait for the client to read it.
                 transport = self._request.transport
                 if (data := take_unread_data(payload)) and transport is not None:
                     transport.write(headers.frame_body_part(data, chunked=self._chunked))

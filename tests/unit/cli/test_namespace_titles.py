@@ -45,7 +45,7 @@ async def test_titles_select_and_find_namespaces(run):
 
 async def test_a_title_in_place_of_an_id_stops_the_command(run, tmp_path):
     (tmp_path / "app.yaml").write_text("a: 1")
-    exported = (await run("export", "-n", ID)).stdout.split("---")
+    exported = (await run("export", "--configs", "-n", ID)).stdout.split("---")
     (tmp_path / "m.yaml").write_text(
         next(each for each in exported if "app.txt" in each).replace(ID, "staging")
     )

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def review_claim_update(old: Mapping[str, Any], new: Mapping[str, Any]) -> Injection:
-    """Undo an attempt to shrink the claim, and remove the size from every field manager's ownership."""
+    """Undo an attempt to shrink the claim, and ensure that no field manager owns the size field."""
     result = Injection(patch=[], warnings=[], reason="backup_claim")
     size = _dig(old, "spec", "resources", "requests", "storage")
     current = parse_quantity(size)

@@ -63,8 +63,9 @@ def plan_relay(
         redirection = redirection._replace(names=[])
     if sidecar is None:
         plan.patch.extend(create_alias_patch(spec, redirection.names))
-    # Aliases redirect every client in the pod, but variables can set the namespace of only some clients. If
-    # there are aliases, all clients therefore keep their own namespaces unless an annotation specifies one.
+    # Host aliases redirect every client in the pod, but only some clients read their Nacos namespace from an
+    # environment variable. To treat all clients alike, leave their namespaces unchanged when there are
+    # aliases, unless an annotation specifies a namespace.
     keeps_namespaces = redirection.names and NAMESPACE not in metadata["annotations"]
     namespace = None if keeps_namespaces else config.namespace
     for index, container in enumerate(spec.get("containers") or []):
@@ -78,7 +79,8 @@ def plan_relay(
         plan.patch.extend(append_variables(f"/spec/containers/{index}", container, variables))
         plan.warnings.extend(
             f"{NACOS_CLIENT}: container {container.get('name')} sets {name}, so it keeps its own Nacos "
-            "settings; remove that setting, or add its address to the chart value replacedNacosServers"
+            "settings; remove that setting or, if it has a host name rather than an IP address, add that "
+            "name to the chart value replacedNacosServers"
             for name in foreign
         )
     return plan

@@ -83,8 +83,8 @@ def plan_redirection(
             continue
         blocked.update(names)
         warnings.append(
-            f"rollbook: {server} is not redirected, because {obstacle}; replace that address with "
-            f"{RELAY_HOST}:{RELAY_PORT} in the application"
+            f"rollbook: {server} is not redirected, because {obstacle}, and neither is any other port of "
+            f"that host; replace those addresses with {RELAY_HOST}:{RELAY_PORT} in the application"
         )
     # "localhost" needs no alias, because it already resolves to the relay's address.
     excluded = blocked | own_names | {"localhost"}

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from rollbook_registry.transport.connection_monitor import MonitoredConnection
 
 MAX_DENIALS: Final = 1000
+MAX_REMEDIES: Final = 3
 
 
 class RelayedPod(NamedTuple):
@@ -82,7 +83,7 @@ def get_relayed_pod(connection: MonitoredConnection | None) -> RelayedPod | None
 
 
 class RelayedPods:
-    """What this replica remembers about relayed pods, until they are gone.
+    """Stores this replica's state for each relayed pod until the pod is gone.
 
     Attributes:
         connected: The UIDs of the reported pods whose applications have connected at least once.
@@ -94,7 +95,7 @@ class RelayedPods:
         self.recorded_since = recorded_since
         self.connected: set[str] = set()
         self._clock = clock
-        self._denials: dict[str, tuple[float, str, str]] = {}
+        self._denials: dict[str, dict[str, tuple[float, str]]] = {}
 
     def verify_address(self, uid: str, *, claimed: str, source: str, is_restricted: bool) -> str:
         """Return a pod's IP address, using the address that its sidecar claims only if it is plausible."""
@@ -113,18 +114,25 @@ class RelayedPods:
             self.connected.add(uid)
 
     def record_denial(self, uid: str, detail: str, remedy: str) -> None:
-        self._denials.pop(uid, None)
-        self._denials[uid] = self._clock(), clean_text(detail), clean_text(remedy)
+        """Remember a pod's latest denial for each remedy, because an application can need several grants."""
+        denials = self._denials[uid] = self._denials.pop(uid, {})
+        remedy = clean_text(remedy)
+        denials.pop(remedy, None)
+        denials[remedy] = self._clock(), clean_text(detail)
+        if len(denials) > MAX_REMEDIES:
+            del denials[next(iter(denials))]
         if len(self._denials) > MAX_DENIALS:
             del self._denials[next(iter(self._denials))]
 
     def list_denials(self) -> list[ConnectionProblem]:
         since = self._clock() - DENIAL_TTL
-        return [
-            ConnectionProblem(uid=uid, pod=pod.full_name, denial=detail, remedy=remedy)
-            for uid, (at, detail, remedy) in self._denials.items()
-            if at > since and (pod := self.index.find_pod(uid))
-        ]
+        problems = []
+        for uid, denials in self._denials.items():
+            recent = {remedy: detail for remedy, (at, detail) in denials.items() if at > since}
+            if recent and (pod := self.index.find_pod(uid)):
+                latest, remedies = [*recent.values()][-1], "\n".join(filter(None, recent))
+                problems.append(ConnectionProblem(uid=uid, pod=pod.full_name, denial=latest, remedy=remedies))
+        return problems
 
     def forget_pods(self, event: PodsEnded) -> None:
         for pod in event.pods:

@@ -155,7 +155,9 @@ class ConfigCatalog:
                 version.content = change.text.content if change.text is not None else b""
                 version.content_md5 = change.text.md5 if change.text is not None else ""
                 self.stored_bytes += len(version.content)
-            if self.stored_bytes != size_before and is_dubbo_metadata(change.key.config):
+            else:
+                continue
+            if is_dubbo_metadata(change.key.config):
                 self.dubbo_bytes += self.stored_bytes - size_before
         return self._serve_versions(touched)
 

@@ -73,7 +73,7 @@ def _get_creation_time(report: LeaseEntry) -> int:
 
 
 def _rank_report(report: LeaseEntry) -> tuple[object, ...]:
-    """Return a sort key that ranks the report of an address's current pod highest.
+    """Return a sort key that gives the highest rank to the pod that currently uses the address.
 
     An address can have several reports, because a new pod can reuse it before the old pod object is deleted.
     """
@@ -156,7 +156,7 @@ class NacosPodIndex:
         self._by_pod: dict[str, list[LeaseEntry]] = {}
         self._without_relay: list[LeaseEntry] = []
         self.http_leases: dict[str, LeaseId] = {}
-        """For each pod address, the latest lease that an HTTP client there has registered on this replica."""
+        """Maps each pod address to the lease of its most recent HTTP registration on this replica."""
 
     def note_http_lease(self, client_ip: str, lease: LeaseId) -> None:
         if client_ip in self.by_address:

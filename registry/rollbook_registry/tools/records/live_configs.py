@@ -52,7 +52,10 @@ async def find_kept_configs(wanted: ImportInput, target: IndexedStore) -> set[st
 
 
 async def drop_rollout_releases(wanted: ImportInput) -> list[str]:
-    """Remove the gray releases that were steps of a rollout from the input, and return their units."""
+    """Remove from the input any gray release that a rollout created.
+
+    Return the names of the affected configurations, in the format of `name_unit`.
+    """
     units = set()
     for key in _list_versions(wanted.digests, BETA):
         record = _decode_record(key, await wanted.read_value(key))

@@ -1,4 +1,7 @@
-"""The operator's reports on the health and termination of pods, and that it has registered all pods."""
+"""Sends the operator's reports about pods to the registry.
+
+The operator reports the health and termination of each pod, and announces when it has registered all pods.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,7 @@ class PodReports:
                 self._health[uid] = health
 
     def on_attached(self, *, accepts_health: bool) -> None:
-        """Repeat the health of all pods, because the registry keeps it only for the current connection."""
+        """Resend the health of all pods, because the registry keeps it only for the current connection."""
         self._accepts_health = accepts_health
         self._changed_health = set(self._health)
 

@@ -55,7 +55,10 @@ class Record(NamedTuple):
 
 
 class Query(NamedTuple):
-    """A parsed query. If none of the ``services`` exists, ``code`` and ``records`` form the response.
+    """A parsed query.
+
+    ``services`` lists the services that the queried name could refer to. If none of them exists, the server
+    responds with ``code`` and ``records``.
 
     Attributes:
         end: The offset at which the question ends.

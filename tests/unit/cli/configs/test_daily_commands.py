@@ -73,6 +73,13 @@ async def test_import_does_not_choose_between_files_with_the_same_name(run, tmp_
     assert "several files with different content" in result.stderr
 
 
+async def test_import_names_the_nacos_servers_in_a_configuration(run, tmp_path):
+    lines = "a.server-addr=10.1.2.3:8848", "b.serverAddr=127.0.0.1", "c=nacos://old?x=1", "d.server-addr=${A}"
+    (tmp_path / "app.properties").write_text("\n".join(lines))
+    result = await run("config", "import", tmp_path / "app.properties", "-y")
+    assert "names the server 10.1.2.3:8848, old. If" in result.stderr
+
+
 async def test_import_publishes_one_file_or_says_what_it_expected(run, tmp_path):
     source = write_files(tmp_path / "in", "app.YAML", "nginx.conf")
     await run("config", "import", source / "app.YAML", "-y")

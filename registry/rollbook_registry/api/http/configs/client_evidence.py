@@ -51,8 +51,9 @@ async def add_evidence(
     for (client, state), origin, health in zip(clients, origins, instances, strict=True):
         _add_instances(client, health, now, is_checked=state.checks)
         _add_pod(client, origin.pod, pods)
-        # A pod is considered new based on its sidecar's start time. After any container restart, that time is
-        # unreliable, because the sidecar may have restarted without the application.
+        # A pod is considered new if its sidecar started after the gray release began. That test is
+        # unreliable once any container has restarted, because the sidecar may have restarted while the
+        # application kept running.
         client.is_new = client.is_new and not client.restarts
         client.may_be_unread = client.may_be_unread and not client.is_new
     # The address of a process that has left is unknown here, so any of the addresses may be relevant.

@@ -234,6 +234,8 @@ class NacosHttpApi:
 
     def _unknown_call_response(self, request: web.Request, path: str) -> web.Response:
         if path in CONSOLE_PATHS and request.method in {"GET", "HEAD"}:
+            if get_relayed_pod(get_connection(request)) is not None:
+                return web.Response(text="Rollbook is running.\n")  # The relay does not serve the console.
             return web.Response(status=302, headers={"Location": "/console"})
         if "/cs/" in path and not request.app[CONTEXT_KEY].settings.configs:
             record_http_rejection(request, make_configs_disabled_error())
