@@ -406,12 +406,13 @@ def test_the_chart_contains_neither_certificates_nor_secrets(render):
 
 
 @pytest.mark.parametrize("policy", ["Fail", None], ids=["default", "values of an older release"])
-def test_strict_webhook_entry_comes_last_and_has_the_same_scope(objects, policy):
+def test_strict_webhook_entries_come_last_and_have_the_same_scope(objects, policy):
     values = {"webhook": {"configsFailurePolicy": policy, "objectSelector": {"matchLabels": {"app": "x"}}}}
-    lenient, strict, _ = objects(values)["MutatingWebhookConfiguration/rollbook-webhook"]["webhooks"]
-    assert (lenient["failurePolicy"], strict["failurePolicy"]) == ("Ignore", "Fail")
-    different = {key for key in lenient | strict if lenient.get(key) != strict.get(key)}
-    assert different == {"name", "failurePolicy", "matchConditions"}
+    lenient, *others, _ = objects(values)["MutatingWebhookConfiguration/rollbook-webhook"]["webhooks"]
+    assert [entry["failurePolicy"] for entry in (lenient, *others)] == ["Ignore", "Fail", "Fail"]
+    for strict in others:
+        different = {key for key in lenient | strict if lenient.get(key) != strict.get(key)}
+        assert different == {"name", "failurePolicy", "matchConditions"}
 
 
 def test_an_unavailable_webhook_blocks_no_pod_with_the_lenient_policy(objects):
@@ -1390,7 +1391,7 @@ def notes(helm, tmp_path):
 
     def rendered(*more: str) -> str:
         chart = tmp_path / "rollbook"
-        shutil.copytree(CHART, chart)
+        shutil.copytree(CHART, chart, dirs_exist_ok=True)
         shutil.move(chart / "templates" / "NOTES.txt", chart / "NOTES.txt")
         (chart / "templates" / "notes.yaml").write_text(
             '{kind: Notes, apiVersion: v1, text: {{ tpl (.Files.Get "NOTES.txt") . | toJson }}}'
