@@ -33,6 +33,7 @@ _QUERIES_PER_TURN: Final = 32
 def serve_udp(host: str, port: int, handle: QueryHandler) -> Iterator[None]:
     """Call ``handle`` with each query, the local address that received it, and a function to respond."""
     family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+    bound_ip = str(address[0])
 
     def respond(control: list[tuple[int, int, bytes]], client: Any, response: bytes) -> None:
         try:  # noqa: SIM105  # contextlib.suppress is slow
@@ -46,14 +47,15 @@ def serve_udp(host: str, port: int, handle: QueryHandler) -> Iterator[None]:
                 query, control, _, client = udp.recvmsg(_MAX_QUERY_BYTES, _CONTROL_BYTES)
             except OSError:
                 return
-            local_ip, reply_control = _read_destination(*control[0]) if control else (host, [])
+            local_ip, reply_control = _read_destination(*control[0]) if control else (bound_ip, [])
             handle(query, local_ip, functools.partial(respond, reply_control, client))
 
     with socket.socket(family, socket.SOCK_DGRAM) as udp:
         udp.setblocking(False)  # noqa: FBT003
-        if family == socket.AF_INET:
+        # A socket that is bound to one address always responds from it, and is faster without these options.
+        if bound_ip == "0.0.0.0":  # noqa: S104
             udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
-        else:
+        elif bound_ip == "::":
             udp.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, 1)
         udp.bind(address)
         loop = asyncio.get_running_loop()

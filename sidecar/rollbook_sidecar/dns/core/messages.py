@@ -7,6 +7,7 @@ preserves the letter case.
 
 from __future__ import annotations
 
+import bisect
 import functools
 import itertools
 import struct
@@ -98,7 +99,9 @@ class RecordSet:
         """Return the records for a response. The first is chosen by weight, as most clients use only it."""
         if not self._starts:
             return []
-        ((records, first),) = rng.choices(self._starts, cum_weights=self._totals)
+        # This is what `random.choices` does, which takes several times as long.
+        point = rng.random() * self._totals[-1]
+        records, first = self._starts[bisect.bisect(self._totals, point, 0, len(self._totals) - 1)]
         limit = 1 if records and records[0].alias else self._limit  # A name can have only one CNAME record.
         return (records[first:] + records[:first])[:limit]
 
