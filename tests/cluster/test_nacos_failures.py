@@ -10,8 +10,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from websockets.sync.client import connect
 
+from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER
+from rollbook_common.net import nacos_relay
 from scenes.java_pods import (
     CALLER_PORT,
     NACOS_CLIENT,
@@ -170,3 +173,32 @@ def test_pods_with_a_drain_guard_keep_working_through_the_upgrade(
         load.roll()
         assert not has_guard()
     assert not load.problems()
+
+
+def test_pod_behind_a_proxy_registers_and_is_protected_while_the_operator_is_down(
+    install, kubectl, namespace
+):
+    """The test acts as the sidecar's proxy, so the registry sees the pod's token but not its address."""
+
+    def make_path(ip):
+        return f"/nacos/v1/ns/instance?serviceName=orders&ip={ip}&port=8080"
+
+    def register(ip):
+        headers = {"Authorization": f"Bearer {stage.token('app')}", CLIENT_HEADER: f"ip={ip}"}
+        url, subprotocols = f"ws://{registry}:7848{nacos_relay.RELAY_PATH}", [nacos_relay.HTTP_SUBPROTOCOL]
+        with connect(url, additional_headers=headers, subprotocols=subprotocols, proxy=None) as relay:
+            relay.send(f"POST {make_path(ip)} HTTP/1.1\r\nHost: 127.0.0.1:8848\r\n\r\n".encode())
+            return int(relay.recv(timeout=30).split()[1])
+
+    def find_address(name, namespace=namespace):
+        return kubectl.json("get", "pod", name, namespace=namespace)["status"]["podIP"]
+
+    install()
+    stage, registry = Stage(kubectl, namespace), find_address("rollbook-registry-0", RELEASE_NAMESPACE)
+    stage.wait_for_webhook()
+    with stopped(kubectl, OPERATOR):
+        stage.pod("app", "orders.py", {NACOS_CLIENT: "other", "rollbook.io/readiness-gate": "false"})
+        stage.pod("outsider", "orders.py", {})
+        assert [register(find_address(name)) for name in ("outsider", "app")] == [403, 200]
+        url = f"http://{registry}:8848{make_path(find_address('app'))}&enabled=false"
+        assert [stage.request(name, url, method="PUT")[0] for name in ("outsider", "app")] == [403, 200]

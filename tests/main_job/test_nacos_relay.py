@@ -11,138 +11,42 @@ import struct
 import time
 
 import aiohttp
-import msgspec
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from structlog.testing import capture_logs
-from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.nacos.grpc_client import connected, encode_nacos_message
-from tests.support.network.certificates import Authority
+from tests.support.nacos.relay_scene import (
+    POD_IP,
+    POD_NAME,
+    UID,
+    Scene,
+    connect_from,
+    register,
+)
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import until
 
-from rollbook.model.identifiers import ServiceKey
 from rollbook.protocol import GonePod, PodHealth
 from rollbook_common.kubernetes.pod_report_format import (
-    CREATED_KEY,
     RELAY_DOWN,
-    RELAY_KEY,
-    RELAY_UP,
     ReportedState,
-    make_pod_report,
     make_servers_report,
 )
 from rollbook_common.net import nacos_relay
-from rollbook_registry.api.nacos import relay_server, relayed_pods
 from rollbook_registry.auth import revocation
-from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleRecord
 
 pytestmark = pytest.mark.slow
 
-POD_IP, POD_NAME, UID = "127.0.0.1", "shop/default (orders-1)", "11111111-2222-3333-4444-555555555555"
-ORDERS = ServiceKey("shop", "DEFAULT_GROUP", "orders")
-PRODUCTION = {
-    "auth": "kubernetes",
-    "nacos_auth": True,
-    "service_roles": True,
-    "tls_required": True,
-    "kubernetes_namespaces": ("*=./*",),
-    "operator_account": "rollbook/operator",
-    "nacos_grpc": True,
-    "grpc_port": 0,
-}
-CHART_DEFAULTS = {"nacos_auth": False, "service_roles": False, "kubernetes_namespaces": ()}
-INSTANCE_PATH = "/nacos/v1/ns/instance"
 ROOT = make_user_identity("root", admin=True)
-
-
-class Scene:
-    """A registry with production settings, the operator's session, and the sidecar of one pod."""
-
-    def __init__(self, launcher, stack, directory):
-        self.launcher, self.stack, self.directory = launcher, stack, directory
-        self.key, self.authority = Key("k1"), Authority(directory)
-        self.port = free_port(1000)
-        self.token_file = directory / "token"
-        self.token_file.write_text(self.key.token(uid=UID))
-        self.operator_token = self.key.token(account="rollbook/operator", uid="operator")
-
-    async def start(self, *, variables=(), is_reported=True, **settings):
-        kube = await self.stack.enter_async_context(ApiServer(self.key).server)
-        api = ApiServerClient(str(kube.make_url("")).rstrip("/"), ssl_context=None, token="own")
-        start = await self.stack.enter_async_context(starter(self.directory / "data", self.authority))
-        self.registry = await start(api, **PRODUCTION | settings)
-        self.operator = await self.registry.client(
-            kind="operator", epoch=1, token=lambda: self.operator_token
-        )
-        if is_reported:
-            await self.report_pod(dict(variables).get("IP", POD_IP))
-        await self.start_sidecar(**dict(variables))
-        return self
-
-    async def start_sidecar(self, **variables):
-        defaults = {
-            "NACOS_PORT": str(self.port),
-            "TOKEN_FILE": str(self.token_file),
-            "REGISTRY_CA": self.authority.pem,
-            "OWNER": UID,
-            "IP": POD_IP,
-        }
-        self.sidecar = await self.launcher.sidecar(self.registry, **defaults | variables)
-        await self.sidecar.wait_for_log_event("serving")
-
-    async def report_pod(self, ip=POD_IP, uid=UID, age=0, relay=RELAY_UP, state=ReportedState.READY):
-        report = make_pod_report(uid, ip, state)
-        metadata = report.metadata | {CREATED_KEY: str(int(time.time() - age)), RELAY_KEY: relay}
-        self.operator.put(
-            msgspec.structs.replace(report, metadata=metadata, kubernetes="shop", instance_id="orders-1")
-        )
-        await until(lambda: self.registry.catalog.groups.nacos_pods.find_pod(uid))
-
-    async def connect(self):
-        return await self.stack.enter_async_context(connected(self.port + 1000))
-
-    async def http(self, method, path, *, headers=None, **parameters):
-        url = f"http://127.0.0.1:{self.port}{path}"
-        where = "params" if method in {"GET", "DELETE"} else "data"
-        async with self.launcher.http.request(
-            method, url, headers=headers, **{where: parameters}
-        ) as response:
-            return response.status, await response.text()
-
-    async def as_operator(self, method, path, data=None):
-        status, body, _ = await self.registry.request(method, path, data=data, token=self.operator_token)
-        assert status < 300, body
-        return body
-
-    async def publish(self, namespace, content, data_id="app.yaml"):
-        await self.as_operator("PUT", f"/configs/{data_id}?namespace={namespace}", content.encode())
-
-    def instances(self):
-        service = self.registry.catalog.get_service(ORDERS)
-        return [(i.ip, i.healthy) for i in service.instances.values()] if service else []
-
-    async def problems(self):
-        return (await self.as_operator("GET", "/client-problems"))["connection_problems"]
 
 
 @pytest.fixture
 async def scene(launcher, tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         yield Scene(launcher, stack, tmp_path)
-
-
-async def register(client, *, ip=POD_IP, port=8080, namespace="shop", kind="InstanceRequest"):
-    instance = {"ip": ip, "port": port}
-    if kind == "BatchInstanceRequest":
-        fields = {"type": "batchRegisterInstance", "instances": [instance]}
-    else:
-        fields = {"type": "registerInstance", "instance": instance}
-    _, body = await client.about(kind, namespace=namespace, **fields)
-    return body["errorCode"]
 
 
 async def ask_about_config(client, kind, data_id="app.yaml", group="DEFAULT_GROUP", tenant="shop", **fields):
@@ -290,166 +194,6 @@ async def test_dubbo_metadata_cannot_fill_the_quota(scene, limit, names):
             assert body["errorCode"] == 0, (kind, name)
     await scene.publish("shop", "a" * 900_000)
     assert (await ask_about_config(client, "ConfigQueryRequest", "a0", "mapping"))["errorCode"] == 0
-
-
-async def test_pod_behind_a_mesh_proxy_has_no_address_until_it_is_reported(scene):
-    await scene.start(variables={"IP": "192.0.2.7"}, is_reported=False)
-    client = await scene.connect()
-    assert await register(client, ip="192.0.2.7") == 403
-    status, text = await scene.http(
-        "DELETE", INSTANCE_PATH, serviceName="orders", namespaceId="shop", ip="127.0.0.1", port="80"
-    )
-    assert (status, "check that the operator is running" in text) == (403, True)
-    await scene.report_pod("192.0.2.7")
-    assert await register(client, ip="192.0.2.7") == 0
-
-
-class OwnInstance:
-    """Sends Nacos HTTP requests about the instance at 127.0.0.7, and returns their statuses."""
-
-    ip = "127.0.0.7"
-
-    def __init__(self, scene):
-        self.scene = scene
-        self.parameters = {"serviceName": "orders", "namespaceId": "shop", "ip": self.ip, "port": "8080"}
-
-    async def relayed(self, method, suffix="", **parameters):
-        return (await self.scene.http(method, INSTANCE_PATH + suffix, **self.parameters | parameters))[0]
-
-    async def direct(self, method, suffix="", *, source=ip, **parameters):
-        connector = aiohttp.TCPConnector(local_addr=(source, 0), ssl=self.scene.registry.tls)
-        async with aiohttp.ClientSession(connector=connector) as http:
-            url = self.scene.registry.url + INSTANCE_PATH + suffix
-            return (await http.request(method, url, params=self.parameters | parameters)).status
-
-    def describe(self):
-        instances = self.scene.registry.catalog.get_service(ORDERS).instances.values()
-        return [(instance.enabled, instance.metadata) for instance in instances if instance.ip == self.ip]
-
-
-@pytest.fixture
-async def own(scene):
-    await scene.start(variables={"IP": OwnInstance.ip}, is_reported=False, **CHART_DEFAULTS)
-    return OwnInstance(scene)
-
-
-@pytest.mark.parametrize("is_reported", [True, False], ids=["reported", "operator down"])
-@pytest.mark.parametrize("protocol", ["grpc", "http"])
-async def test_only_the_pod_itself_changes_its_instance_without_a_login(
-    scene, own, protocol, is_reported, monkeypatch
-):
-    if is_reported:
-        await scene.report_pod(own.ip)
-    else:
-        connect_from(own.ip, monkeypatch)
-    if protocol == "grpc":
-        assert await register(await scene.connect(), ip=own.ip) == 0
-    else:
-        assert await own.relayed("POST") == 200
-    # POST would replace an HTTP instance. For a gRPC instance, it only adds a second one, which is allowed.
-    for method in ("PUT", "PATCH", "DELETE", *(["POST"] if protocol == "http" else [])):
-        assert await own.direct(method, source="127.0.0.8", enabled="false") == 403, method
-    await own.direct("PUT", "/metadata/batch", source="127.0.0.8", metadata="a=b")
-    assert own.describe() == [(True, {})]
-    # The pod can alternate between the two routes, for example in its postStart and preStop scripts.
-    for call, enabled in ((own.relayed, False), (own.direct, True), (own.relayed, False)):
-        assert await call("PUT", enabled=str(enabled)) == 200
-        assert own.describe() == [(enabled, {})]
-
-
-def connect_from(ip, monkeypatch):
-    """Make relayed connections appear to come from ``ip``, and do not treat loopback as a mesh proxy."""
-    monkeypatch.setattr(relay_server, "unmap_ipv4", lambda _: ip)
-    monkeypatch.setattr(relayed_pods, "is_loopback_host", lambda _: False)
-
-
-async def test_address_of_an_unreported_pod_is_released_after_its_last_connection(scene, own, monkeypatch):
-    connect_from(own.ip, monkeypatch)
-    monkeypatch.setattr(relay_server, "ADDRESS_HOLD_TIME", 0.01)
-    pods = scene.registry.server.nacos_context.relayed_pods
-    async with connected(scene.port + 1000):
-        async with connected(scene.port + 1000):
-            pass
-        await until(lambda: pods._held_addresses == {own.ip: 1})
-    await until(lambda: not pods.belongs_to_other_pod(own.ip, source="127.0.0.8"))
-
-
-async def test_anonymous_grpc_client_cannot_deregister_a_pod_whose_sidecar_is_down(scene, own):
-    await scene.report_pod(own.ip)
-    await register(await scene.connect(), ip=own.ip)
-    scene.sidecar.process.kill()
-    leases = scene.registry.catalog.leases.by_id.values()
-    await until(lambda: any(each.kind == "connection" and each.holder is None for each in leases))
-    async with connected(scene.registry.server.grpc_port, scene.authority) as stranger:
-        instance = {"ip": own.ip, "port": 8080}
-        await stranger.about(
-            "InstanceRequest", namespace="shop", type="deregisterInstance", instance=instance
-        )
-    assert own.describe() == [(True, {})]
-
-
-async def test_pod_that_bypasses_its_relay_through_a_proxy_can_register_again(scene, own):
-    await scene.report_pod(own.ip)
-    for version in "12":
-        assert await own.direct("POST", source="127.0.0.9", metadata=f"v={version}") == 200
-        assert own.describe() == [(True, {"v": version})]
-    assert await own.direct("POST", source="127.0.0.8") == 403
-    assert (await own.direct("POST"), await own.relayed("POST")) == (200, 200)
-    assert await own.direct("POST", source="127.0.0.9") == 403
-
-
-async def test_pod_updates_only_its_own_metadata_in_a_batch(scene, own):
-    await scene.report_pod(own.ip)
-    await own.relayed("POST")
-    await own.direct("POST", source="127.0.0.8", ip="127.0.0.8")
-    for targets in ({}, {"instances": '[{"ip":"127.0.0.8","port":8080}]'}):
-        assert await own.relayed("PUT", "/metadata/batch", metadata="a=b", **targets) == 200
-    assert own.describe() == [(True, {"a": "b"})]
-    assert [ref.ip for ref in scene.registry.catalog.durable_records.overrides] == [own.ip]
-    assert await own.relayed("DELETE", "/metadata/batch", metadata="a=b") == 200
-    assert own.describe() == [(True, {})]
-
-
-@pytest.mark.parametrize("age", [0, 3600], ids=["new pod", "after an operator outage"])
-async def test_anonymous_client_cannot_take_a_pod_offline_before_it_registers(scene, own, age):
-    overrides = scene.registry.catalog.durable_records.overrides
-    await own.direct("POST", source="127.0.0.8", ip="127.0.0.8")
-    assert await own.direct("PUT", source="127.0.0.8", enabled="false") == 200
-    await scene.report_pod(own.ip, age=age)
-    await until(lambda: not overrides)
-    assert await own.direct("PUT", source="127.0.0.8", enabled="false") == 403
-    assert await own.direct("DELETE", source="127.0.0.8") == 200, "there is nothing to deregister"
-    await own.relayed("POST")
-    assert own.describe() == [(True, {})]
-
-
-async def test_anonymous_update_from_an_earlier_version_survives_the_upgrade(scene, own):
-    records = scene.registry.catalog.durable_records
-    await own.direct("POST")
-    await own.direct("PUT", source="127.0.0.8", enabled="false")
-    scene.registry.server.record_sync._started_at = time.time()
-    await own.direct("PUT", source="127.0.0.8", port="81", enabled="false")
-    await scene.report_pod(own.ip, age=3600)
-    await until(lambda: len(records.overrides) < 2)
-    assert own.describe() == [(False, {})]
-
-
-async def test_pod_keeps_an_update_that_it_sent_before_it_was_reported(scene, own):
-    await own.direct("POST")
-    await own.direct("PUT", enabled="false")
-    await own.direct("PUT", source="127.0.0.8", port="81", enabled="false")
-    await scene.report_pod(own.ip)
-    await until(lambda: len(scene.registry.catalog.durable_records.overrides) < 2)
-    assert own.describe() == [(False, {})]
-
-
-async def test_http_deregistration_of_a_grpc_instance_is_ignored_as_in_nacos_but_logged(scene, own):
-    await scene.report_pod(own.ip)
-    await register(await scene.connect(), ip=own.ip)
-    with capture_logs() as logs:
-        assert await own.relayed("DELETE") == 200
-    assert own.describe() == [(True, {})]
-    assert "deregistration_ignored" in [event["event"] for event in logs]
 
 
 async def test_relay_works_through_the_http_port(scene):

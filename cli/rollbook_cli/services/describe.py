@@ -93,7 +93,7 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
         if more["settings"] or listed.saved_split:
             more["split"] = describe_split(settings, listed)
         more["overrides"] = {
-            o.key: o.override for o in await fetch_overrides(api) if get_service_key(o) == key
+            o.key: o.override for o in await fetch_overrides(api) if o.present and get_service_key(o) == key
         }
     fields = msgspec.structs.asdict(listed)
     del fields["saved_split"]  # It is shown as the split.

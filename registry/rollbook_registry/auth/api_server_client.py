@@ -1,7 +1,8 @@
 """A minimal Kubernetes API client.
 
-The registry only verifies tokens and maintains one Secret, which does not justify a dependency on the
-``kubernetes`` package. That package alone needs more memory than a registry with 10,000 instances.
+The registry only verifies tokens and pod addresses and maintains one Secret, which does not justify a
+dependency on the ``kubernetes`` package. That package alone needs more memory than a registry with 10,000
+instances.
 """
 
 from __future__ import annotations

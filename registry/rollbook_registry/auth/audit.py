@@ -21,7 +21,8 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import unmap_ipv4
-from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY, Role
+from rollbook_registry.naming.model.registrants import POD_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -97,10 +98,13 @@ def classify_status(status: int) -> AuditResult:
     return "denied" if status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN} else "failed"
 
 
-def name_http_client(identity: ClientIdentity, address: str) -> str:
-    """Identify an HTTP client, to detect whether it deregisters its own instance or removes another's."""
+def name_registrant(identity: ClientIdentity, address: str) -> str:
+    """Return the registrant that identifies an HTTP or gRPC client (see ``naming/model/registrants.py``)."""
     address = unmap_ipv4(address)
-    return sys.intern(address if identity.role in ANONYMOUS_ROLES else f"{identity.name} {address}")
+    if identity.role in ANONYMOUS_ROLES:
+        return sys.intern(address)
+    name = POD_PREFIX + identity.pod_uid if identity.role is Role.POD else identity.name
+    return sys.intern(f"{name} {address}")
 
 
 def can_see_authors(viewer: ClientIdentity) -> bool:

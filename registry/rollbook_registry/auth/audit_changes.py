@@ -43,7 +43,9 @@ _LIST_FIELDS: Final = frozenset(
     {"users", "service_accounts", "kubernetes_namespaces", "grants", "service_grants"}
 )
 _NESTED_FIELDS: Final = frozenset({"balancing", "proxy"})
-_BOOKKEEPING_FIELDS: Final = frozenset({"series", "unaudited_resets", "at", "made_at", "made_by"})
+_BOOKKEEPING_FIELDS: Final = frozenset(
+    {"series", "unaudited_resets", "at", "made_at", "made_by", "pod", "pod_at"}
+)
 _API_NAMES: Final = {"admin": "administrator"}
 
 
@@ -64,7 +66,11 @@ def audit_replacement(change: RecordChange) -> None:
 
 def _strip_times(record: object) -> object:
     """Remove the timestamps that every write renews, even if it repeats the stored values."""
-    return msgspec.structs.replace(record, at=0.0, made_at=0.0) if isinstance(record, Override) else record
+    return (
+        msgspec.structs.replace(record, at=0.0, made_at=0.0, pod_at=None)
+        if isinstance(record, Override)
+        else record
+    )
 
 
 def describe_changes(before: RecordChange, after: RecordChange) -> list[dict[str, Any]]:

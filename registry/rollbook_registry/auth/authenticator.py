@@ -11,6 +11,7 @@ from rollbook.errors import Problem
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginService
+    from rollbook_registry.auth.pod_addresses import PodAddressLookup
     from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator
 
 ACCEPTED_CREDENTIALS: Final = (
@@ -25,7 +26,13 @@ _LOGIN_TOKEN_PREFIX: Final = "eyJhbGciOiJI"  # noqa: S105  # not a secret
 class Authenticator:
     """Accepts passwords, login tokens, and, with ``--auth kubernetes``, service account tokens."""
 
-    def __init__(self, logins: LoginService, accounts: ServiceAccountAuthenticator | None = None) -> None:
+    def __init__(
+        self,
+        logins: LoginService,
+        accounts: ServiceAccountAuthenticator | None = None,
+        pod_addresses: PodAddressLookup | None = None,
+    ) -> None:
+        self.pod_addresses = pod_addresses
         self._logins = logins
         self._accounts = accounts
         self.reads_need_login = accounts is None

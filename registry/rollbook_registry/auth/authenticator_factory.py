@@ -47,6 +47,7 @@ async def open_authenticator(
         return
     # Import lazily, because these modules load cryptography, which uses 12 MiB of memory.
     from rollbook_registry.auth.api_server_client import ApiServerClient  # noqa: PLC0415
+    from rollbook_registry.auth.pod_addresses import PodAddressLookup  # noqa: PLC0415
     from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator  # noqa: PLC0415
 
     async with kube_api or ApiServerClient.in_cluster() as api:
@@ -58,7 +59,9 @@ async def open_authenticator(
             clock=time.monotonic,
             storage=ReplaceableFile(data_dir / ISSUER_KEYS_FILE),
         )
+        pod_addresses = PodAddressLookup(api)
         try:
-            yield Authenticator(logins, accounts)
+            yield Authenticator(logins, accounts, pod_addresses)
         finally:
+            pod_addresses.close()
             await accounts.close()

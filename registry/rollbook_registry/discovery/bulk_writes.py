@@ -36,6 +36,7 @@ def register_in_steps(
     *,
     check_holder: Callable[[], object],
     on_accepted: Callable[[], None] = lambda: None,
+    registrant: str = "",
 ) -> Steps[int]:
     """Register entries as :meth:`.RegistrationCommands.register_entries` does, and return the term.
 
@@ -59,7 +60,7 @@ def register_in_steps(
         for part, demand in zip(parts, demands, strict=True):
             yield
             check_holder()
-            term = registry.apply(_make_registration(lease, part))
+            term = registry.apply(_make_registration(lease, part, registrant))
             catalog.quotas.release_quotas(demand)
             outstanding.subtract(demand)
     finally:
@@ -92,8 +93,10 @@ def release_soon(registry: Registry, lease: LeaseId, reason: EventReason) -> Non
     registry.defer_command(lambda c, now: c.registrations.release_lease(lease, now, reason), entries=0)
 
 
-def _make_registration(lease: LeaseId, entries: Sequence[Entry]) -> Callable[[Catalog, float], int]:
-    return lambda c, now: c.registrations.register_accepted_entries(lease, entries, now)
+def _make_registration(
+    lease: LeaseId, entries: Sequence[Entry], registrant: str
+) -> Callable[[Catalog, float], int]:
+    return lambda c, now: c.registrations.register_accepted_entries(lease, entries, now, registrant)
 
 
 def _make_removal(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import time
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -20,7 +19,7 @@ from rollbook_registry.naming.model.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
-from rollbook_registry.naming.reports.record_creators import ANONYMOUS_CREATOR, get_override_author
+from rollbook_registry.naming.state.pod_ownership import NO_POD, get_override_pod
 from rollbook_registry.runtime.essential_tasks import stop_task
 from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreState
 
@@ -46,7 +45,6 @@ class RecordSync:
         self._record_service = record_service
         self._override_cleanup: asyncio.Task[None] | None = None
         self._is_started = False
-        self._started_at = time.time()
         record_service.listeners.append(self._apply_changes)
         record_service.write_listeners.append(self._record_authors)
 
@@ -121,21 +119,22 @@ class RecordSync:
         catalog = self._registry.catalog
         if ref.owner:
             return catalog.pods.pod_state(ref.owner) == "fenced"
-        # This override is keyed only by its address, so the next pod at that address would inherit it.
+        if ref in catalog.durable_records.persistent_instances:
+            return False
+        intended_pod = get_override_pod(override)
+        if catalog.pods.pod_state(intended_pod) == "fenced":
+            return True
+        # Not every override names a pod, and a pod that is deleted during an operator outage is never fenced.
+        # Compare the override with the pod that is now reported at its address.
         pod = catalog.groups.nacos_pods.find_pod_at(ref.ip)
-        if pod is None or ref in catalog.durable_records.persistent_instances:
+        if pod is None or pod.uid == intended_pod:
             return False
         if 0 < override.at < pod.created_at - CLOCK_LEEWAY:
             return True
-        # An anonymous update from another address is accepted only because the pod has not been reported yet.
-        # Keep updates from before this process started, because earlier versions always allowed them.
-        role, _, address = get_override_author(override).partition(":")
-        is_recent_anonymous = role == ANONYMOUS_CREATOR and override.at >= self._started_at
-        if is_recent_anonymous and address not in catalog.groups.nacos_pods.list_addresses(pod.uid):
-            return True
         # Trust the report only while the operator is active. If the operator has failed, the report may still
         # name a deleted pod even though a new pod, for which the override is meant, now has the address.
-        return catalog.pods.pod_state(pod.uid) == "fenced" and not pod.report.silent
+        is_gone = catalog.pods.pod_state(pod.uid) == "fenced" and not pod.report.silent
+        return is_gone and intended_pod in {"", NO_POD}
 
     async def _delete_stale_overrides(self) -> None:
         while stale := self._find_stale_overrides():

@@ -18,6 +18,7 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model import check_metadata
+from rollbook.model.identifiers import unmap_ipv4
 from rollbook.model.limits import request_too_large
 from rollbook.model.records import NACOS_OVERRIDE_REASON, PersistentInstance, ServiceSettings
 from rollbook_common.program.pausable_computations import split_into_steps
@@ -39,6 +40,14 @@ from rollbook_registry.naming.reports.record_creators import (
     get_override_author,
     has_administrator_values,
     override_creator_role,
+)
+from rollbook_registry.naming.state.pod_ownership import (
+    NO_POD,
+    find_relayed_pod,
+    get_override_pod,
+    is_outsider,
+    make_outsider_error,
+    select_override,
 )
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
@@ -232,12 +241,29 @@ class RecordWriter:
 
     # --- overrides -------------------------------------------------------------------------------------
 
+    def select_override(self, ref: EntryRef, stored: Override | None) -> Override | None:
+        """Return the override that a write builds on. A pod never inherits values that were not for it."""
+        return select_override(self._catalog.groups, ref, stored, pod=_get_current_pod())
+
+    def _choose_override_pod(self, ref: EntryRef) -> str:
+        identity, groups = CURRENT_IDENTITY.get(), self._catalog.groups
+        if ref.owner:
+            return ""  # the key already contains the pod
+        if identity.role is Role.NACOS_ANONYMOUS and is_outsider(groups, unmap_ipv4(identity.name), ref.ip):
+            return NO_POD
+        return _get_current_pod() or find_relayed_pod(groups, ref)
+
     def check_may_override(
         self, ref: EntryRef, stored: Override | None, *, only_enabled: bool = False
     ) -> None:
         self._check_may_change(self.find_persistent_instance(ref))
+        current = self.select_override(ref, stored)
+        # A pod's override stays protected while its instance is not registered, such as during a restart.
+        is_for_pod = current is not None and get_override_pod(current) not in {"", NO_POD}
+        if is_for_pod and self._choose_override_pod(ref) == NO_POD:
+            raise make_outsider_error(ref.ip)
         permissions.check_can_change_override(
-            CURRENT_IDENTITY.get(), ref, stored, service_roles=self._service_roles, only_enabled=only_enabled
+            CURRENT_IDENTITY.get(), ref, current, service_roles=self._service_roles, only_enabled=only_enabled
         )
 
     def check_native_override(self, ref: EntryRef, wanted: Override) -> None:
@@ -283,13 +309,13 @@ class RecordWriter:
         self._check_pod_not_ended(ref)
 
         def update_stored(stored: OverrideChange) -> OverrideChange:
-            wanted = update(stored.override or Override())
+            wanted = update(self.select_override(ref, stored.override) or Override())
             return OverrideChange(ref, self._authorize_and_stamp(ref, stored.override, wanted))
 
         await self._record_service.update_record(OverrideChange(ref, None), update_stored)
 
     def _authorize_and_stamp(self, ref: EntryRef, stored: Override | None, wanted: Override) -> Override:
-        before = stored or Override()
+        before = self.select_override(ref, stored) or Override()
         only_enabled = (wanted.weight, wanted.metadata) == (before.weight, before.metadata)
         self.check_may_override(ref, stored, only_enabled=only_enabled)
         wanted = self._catalog.quotas.fit_override(ref, before, wanted)
@@ -300,8 +326,15 @@ class RecordWriter:
             # the instance offline.
             author = get_override_author(before)
             reason = before.reason if reason == NACOS_OVERRIDE_REASON else reason
+        pod = self._choose_override_pod(ref)
         return msgspec.structs.replace(
-            wanted, reason=reason, at=now, made_by=author, made_at=now if author else 0.0
+            wanted,
+            reason=reason,
+            at=now,
+            made_by=author,
+            made_at=now if author else 0.0,
+            pod=pod,
+            pod_at=now if pod else None,
         )
 
     async def bring_online(self, ref: EntryRef) -> None:
@@ -463,6 +496,11 @@ def _explain_settings_limit() -> Iterator[None]:
         if problem.code == "too_large":
             raise request_too_large(_SETTINGS_LIMIT) from None
         raise
+
+
+def _get_current_pod() -> str:
+    identity = CURRENT_IDENTITY.get()
+    return identity.pod_uid if identity.role is Role.POD else ""
 
 
 def _format_override_author() -> str:

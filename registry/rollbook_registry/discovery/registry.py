@@ -267,10 +267,8 @@ class Registry:
         """Register an instance for a plain HTTP client, bypassing :meth:`apply` to avoid a closure."""
         try:
             term = self.catalog.http_instances.register_http_instance(
-                lease, entry, term=0, now=self.now(), interned=interned
+                lease, entry, term=0, now=self.now(), interned=interned, registrant=client
             )
-            if (known := self.catalog.leases.by_id.get(lease)) is not None:
-                known.registrant = client
             if self.catalog.groups.nacos_pods.by_address:
                 self.catalog.groups.nacos_pods.note_http_lease(client.rpartition(" ")[2], lease)
             return term
@@ -278,14 +276,13 @@ class Registry:
             self._dispatch_events()
 
     def is_own_instance(self, lease: LeaseId, ref: EntryRef, client: str) -> bool:
-        """Return whether ``client``, from `name_http_client`, registered an instance over HTTP.
+        """Return whether ``client``, from `name_registrant`, registered an instance over HTTP.
 
-        Only the replica that served the registration knows the client. The others compare addresses.
+        If this replica does not know the registrant, it compares the client's address with the instance's.
         """
-        known = self.catalog.leases.by_id.get(lease)
-        if known is None:
-            return False
-        return known.registrant == client if known.registrant else client.rpartition(" ")[2] == ref.ip
+        if registrant := self.catalog.find_registrant(lease, ref):
+            return registrant == client
+        return lease in self.catalog.leases.by_id and client.rpartition(" ")[2] == ref.ip
 
     def record_author(self, service: ServiceKey, key: str, reason: EventReason) -> None:
         """Attribute an event, which has just occurred, to the current request's client on every replica."""

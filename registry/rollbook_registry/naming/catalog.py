@@ -30,12 +30,14 @@ from rollbook_registry.naming.state.entry_table import EntryTable
 from rollbook_registry.naming.state.instance_lists import InstanceLists
 from rollbook_registry.naming.state.lease_table import LeaseTable
 from rollbook_registry.naming.state.pending_writes import PendingWrites
+from rollbook_registry.naming.state.pod_ownership import select_override
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import LeaseId
+    from rollbook.model.records import Override
     from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.model.leases import Lease
 
@@ -203,6 +205,15 @@ class Catalog:
             )
             instances.sort(key=lambda instance: instance.key != key)
         return instances[0] if instances else None
+
+    def find_override(self, ref: EntryRef) -> Override | None:
+        """Return an instance's override, unless it was not written for the pod that now has the instance."""
+        return select_override(self.groups, ref, self.durable_records.overrides.get(ref))
+
+    def find_registrant(self, id_: LeaseId, ref: EntryRef) -> str:
+        lease = self.get_lease(id_)
+        lease_entry = lease.find_entry(ref) if lease is not None else None
+        return lease_entry.registrant if lease_entry is not None else ""
 
     def clean_up(self, now: float) -> None:
         finish_steps(self.clean_up_in_steps(now))

@@ -219,6 +219,9 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
         made_by: the role and name of the author, such as ``user:alice``, if known.
         made_at: the value of ``at`` when ``made_by`` was set. An older registry copies both fields into its
             own changes, so ``made_by`` is valid only if the two times are equal.
+        pod: the UID of the Nacos pod that the override was written for, or ``none`` if it must not apply to
+            any pod. The API does not return this field.
+        pod_at: the value of ``at`` when ``pod`` was set, which serves the same purpose as ``made_at``.
     """
 
     enabled: bool | None = None
@@ -228,6 +231,8 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     at: float = 0.0
     made_by: str = ""
     made_at: float = 0.0
+    pod: str = ""
+    pod_at: float | None = None
 
 
 def check_override(override: Override, prefix: str = "") -> None:

@@ -1,4 +1,4 @@
-"""Issues service account tokens and fakes the Kubernetes discovery, JWKS, and TokenReview endpoints."""
+"""Issues service account tokens and fakes the Kubernetes discovery, JWKS, TokenReview, and pod endpoints."""
 
 from __future__ import annotations
 
@@ -55,10 +55,13 @@ class ApiServer:
         self.keys_broken = False
         self.reviews_broken = False
         self.silent = False
-        """Whether discovery requests hang without a response."""
+        """Whether discovery and pod requests hang without a response."""
         self.issuer = ISSUER
         self.known: dict[str, dict] = {}
         """The result of TokenReview for each token."""
+        self.pods: dict[str, dict] = {}
+        """The pods by ``namespace/name``."""
+        self.pod_reads = 0
         self.reads = 0
         self.reviewed: list[dict] = []
         app = web.Application()
@@ -66,6 +69,7 @@ class ApiServer:
             [
                 web.get("/.well-known/openid-configuration", self._discovery),
                 web.get("/openid/v1/jwks", self._jwks),
+                web.get("/api/v1/namespaces/{namespace}/pods/{name}", self._pod),
                 web.post("/apis/authentication.k8s.io/v1/tokenreviews", self._review),
             ]
         )
@@ -85,6 +89,13 @@ class ApiServer:
 
     async def _jwks(self, _):
         return web.json_response({"keys": self.keys}, content_type="application/jwk-set+json")
+
+    async def _pod(self, request):
+        self.pod_reads += 1
+        if self.silent:
+            await asyncio.Event().wait()
+        pod = self.pods.get("{namespace}/{name}".format_map(request.match_info))
+        return web.json_response(pod or {"reason": "NotFound", "message": "no"}, status=200 if pod else 404)
 
     async def _review(self, request):
         body = await request.json()

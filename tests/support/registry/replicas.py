@@ -77,6 +77,7 @@ class Replicas:
         self.secret.write_text("what they all know\n")
         self.session_ports = [free_port() for _ in range(count)]
         self.settings = settings
+        self.make_kube_api = lambda: None
         self.running: dict[int, InProcessReplica] = {}
         self._stack = stack
 
@@ -102,7 +103,7 @@ class Replicas:
             **self.settings,
             **settings,
         }
-        server = RegistryServer(RegistrySettings(**given))
+        server = RegistryServer(RegistrySettings(**given), self.make_kube_api())
         await life.enter_async_context(server)
         replica = self.running[ordinal] = InProcessReplica(server, http, life, life)
         return replica

@@ -44,12 +44,6 @@ _API_FLAGS: Final = {relay.HTTP_SUBPROTOCOL: "--nacos-http", relay.GRPC_SUBPROTO
 
 _MAX_UID_LENGTH: Final = 64
 
-ADDRESS_HOLD_TIME: Final = 30.0
-"""Seconds to keep protecting an unreported pod's address after its connection closes.
-
-HTTP clients can disconnect between heartbeats while their instances remain registered.
-"""
-
 
 class RelayServer:
     """Owns the relayed connections of one replica.
@@ -86,7 +80,7 @@ class RelayServer:
         subprotocol = request.headers.get("Sec-WebSocket-Protocol", "")
         if subprotocol not in _API_FLAGS:
             raise bad_value("Sec-WebSocket-Protocol", subprotocol, " or ".join(_API_FLAGS))
-        pod = self._describe_pod(request, identity)
+        pod = await self._describe_pod(request, identity)
         self._pods.note_connection(pod.uid)
         if subprotocol not in self.apis:
             flag = _API_FLAGS[subprotocol]
@@ -111,7 +105,7 @@ class RelayServer:
             start, client_ip=pod.ip, subprotocols=(subprotocol,), max_message=relay.MAX_MESSAGE_BYTES
         )
 
-    def _describe_pod(self, request: web.Request, identity: ClientIdentity) -> RelayedPod:
+    async def _describe_pod(self, request: web.Request, identity: ClientIdentity) -> RelayedPod:
         fields = dict(parse_qsl(request.headers.get(CLIENT_HEADER, "")))
         # Take the pod's UID from the token, because a client could put any UID in the header. The header is
         # trusted only if authentication is disabled.
@@ -128,7 +122,15 @@ class RelayServer:
             name = reported.full_name if reported else ""
             return RelayedPod(uid, name, ip, None, self._pods, started_at, runs_spring)
         lasting = identity._replace(expires=0.0, runs_dubbo=fields.get("dubbo") == "true")
-        return RelayedPod(uid, identity.name, ip, lasting, self._pods, started_at, runs_spring)
+        # The source address is not the pod's if there is a proxy or NAT in between. Ask the API server in
+        # that case, so that the pod can register even while the operator is down.
+        known: tuple[str, ...] = ()
+        lookup = self.authenticator.pod_addresses if self.authenticator is not None else None
+        if lookup is not None and is_restricted and claimed != source and not self._pods.index.find_pod(uid):
+            known = await lookup.find_addresses(identity)
+        if claimed in known:
+            ip = claimed
+        return RelayedPod(uid, identity.name, ip, lasting, self._pods, started_at, runs_spring, known)
 
     def _close_fenced_pods(self, event: PodsEnded) -> None:
         if fenced := {pod.uid for pod in event.pods if pod.fenced}:
@@ -150,7 +152,6 @@ class _RelayedConnection:
         self._identity = identity
         self._watch = server.revocations.watch(identity, lambda _: socket.abort())
         self._renewal: asyncio.Task[None] | None = None
-        self._holds_address = pod.pods.hold_address(pod)
 
     def start(self, protocol: MonitoredConnection, port: int) -> RelayTransport:
         self._server.connections.add(self)
@@ -192,10 +193,6 @@ class _RelayedConnection:
         self._server.revocations.cancel(self._watch)
         if self._renewal is not None:
             self._renewal.cancel()
-        if self._holds_address:
-            self._holds_address = False
-            release = self.pod.pods.release_address
-            asyncio.get_running_loop().call_later(ADDRESS_HOLD_TIME, release, self.pod.ip)
         # Record the connection again, because the first attempt had no effect if the operator had not yet
         # reported the pod.
         self.pod.pods.note_connection(self.pod.uid)

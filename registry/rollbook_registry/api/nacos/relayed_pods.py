@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import is_loopback_host, unmap_ipv4
+from rollbook.model.identifiers import is_loopback_host
 from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem
 from rollbook_common.nacos.messages import JAVA_USER_AGENT
 from rollbook_registry.api.nacos.denial_remedies import explain_remedy
@@ -37,6 +36,7 @@ class RelayedPod(NamedTuple):
         identity: The identity for all requests on the connection. It is ``None`` if the sidecar did not
             authenticate with a pod token, in which case the application must log in itself.
         runs_spring: Whether the pod's ``rollbook.io/nacos-client`` annotation includes ``spring``.
+        known_addresses: The pod's addresses according to the API server, if the registry had to look them up.
     """
 
     uid: str
@@ -46,6 +46,7 @@ class RelayedPod(NamedTuple):
     pods: RelayedPods
     started_at: float = 0.0
     runs_spring: bool = False
+    known_addresses: tuple[str, ...] = ()
 
     @property
     def is_restricted(self) -> bool:
@@ -56,6 +57,8 @@ class RelayedPod(NamedTuple):
     def addresses(self) -> list[str]:
         if reported := self.pods.index.list_addresses(self.uid):
             return reported
+        if self.known_addresses:
+            return list(self.known_addresses)
         # A loopback source belongs to a mesh proxy, so it does not reveal the pod's address.
         return [] if self.is_restricted and is_loopback_host(self.ip) else [self.ip]
 
@@ -69,8 +72,8 @@ class RelayedPod(NamedTuple):
             reason = f"a pod can use only its own addresses ({', '.join(self.addresses)})"
         else:
             reason = (
-                "the pod connects through a proxy, so its address is unknown until the operator reports it; "
-                "check that the operator is running"
+                "the pod connects through a proxy, and the registry could not read its address from "
+                "Kubernetes; check that the operator is running"
             )
         raise Problem(
             "forbidden",
@@ -106,41 +109,17 @@ class RelayedPods:
         self.recorded_since = recorded_since
         self.connected: set[str] = set()
         self._clock = clock
-        self._held_addresses: Counter[str] = Counter()
         self._denials: dict[str, dict[str, tuple[float, str]]] = {}
 
     def verify_address(self, uid: str, *, claimed: str, source: str, is_restricted: bool) -> str:
         """Return a pod's IP address, using the address that its sidecar claims only if it is plausible."""
         if reported := self.index.list_addresses(uid):
             return claimed if claimed in reported else reported[0]
-        # Until the operator reports the pod, only the connection's source address can be trusted. Behind a
-        # mesh proxy, that address is loopback. A privileged client can then claim an address that no reported
-        # pod uses, but an ordinary pod has to wait for its report.
+        # Without a report, only the connection's source address can be trusted. Behind a mesh proxy, that
+        # address is loopback, so a privileged client can then claim an address that no reported pod uses.
         if is_restricted or not is_loopback_host(source):
             return source
         return claimed if claimed and self.index.find_pod_at(claimed) is None else source
-
-    def hold_address(self, pod: RelayedPod) -> bool:
-        """Protect a pod's source address from anonymous clients if the operator has not reported the pod.
-
-        This covers pods that start while the operator is down, but only on this replica. Return whether the
-        address is now held, in which case the caller must call :meth:`release_address` later.
-        """
-        if not (pod.is_restricted and pod.addresses) or self.index.find_pod(pod.uid) is not None:
-            return False
-        self._held_addresses[pod.ip] += 1
-        return True
-
-    def release_address(self, ip: str) -> None:
-        self._held_addresses[ip] -= 1
-        if not self._held_addresses[ip]:
-            del self._held_addresses[ip]
-
-    def belongs_to_other_pod(self, ip: str, *, source: str) -> bool:
-        """Return whether ``ip`` belongs to a Nacos pod other than the one at ``source``."""
-        if pod := self.index.find_pod_at(ip):
-            return unmap_ipv4(source) not in self.index.list_addresses(pod.uid)
-        return ip in self._held_addresses and unmap_ipv4(source) != ip
 
     def note_connection(self, uid: str) -> None:
         pod = self.index.find_pod(uid)

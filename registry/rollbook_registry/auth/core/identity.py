@@ -106,6 +106,10 @@ class ClientIdentity(NamedTuple):
         return self.name.partition("/")[0] if self.role is Role.POD else ""
 
     @property
+    def pod_name(self) -> str:
+        return self.name.partition(" ")[2].strip("()") if self.role is Role.POD else ""
+
+    @property
     def service_account(self) -> str:
         """The service account as ``namespace/name``, or empty unless the role is `POD` or `ACCOUNT`."""
         return self.name.partition(" ")[0] if self.role in {Role.POD, Role.ACCOUNT} else ""

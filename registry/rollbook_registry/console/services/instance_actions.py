@@ -130,7 +130,7 @@ class InstanceActions:
         service, ref = read_instance(request)
         instance = self._find_instance(ref)
         stored = self._records.overrides.get(ref)
-        override = stored or Override()
+        override = self._registry.catalog.find_override(ref) or Override()
 
         def make_call(values: FormValues) -> ApiCall:
             # The API replaces the entire override, so carry over `enabled`, which is not in the form.

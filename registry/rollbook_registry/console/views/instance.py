@@ -52,7 +52,7 @@ def build_instance_view(
     own_events = [e for e in events if e.key == ref.key] or events
     explanation = explain_with_reasons(registry.catalog, ref, now, own_events, with_authors=with_authors)
     instance = explanation.response.instance
-    override = registry.catalog.durable_records.overrides.get(complete_ref(registry.catalog, ref))
+    override = registry.catalog.find_override(complete_ref(registry.catalog, ref))
     removals = (e for e in own_events if e.reason in REMOVAL_REASONS and instance is None)
     overridden_by = translate(
         describe_override_creator(override, with_name=with_authors) if override is not None else ""

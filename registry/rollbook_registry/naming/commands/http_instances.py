@@ -62,7 +62,14 @@ class HttpInstanceCommands:
         self._quotas.check_instance_limits(id_, (entry,))
 
     def register_http_instance(
-        self, id_: LeaseId, entry: Entry, *, term: int, now: float, interned: bool = False
+        self,
+        id_: LeaseId,
+        entry: Entry,
+        *,
+        term: int,
+        now: float,
+        interned: bool = False,
+        registrant: str = "",
     ) -> int:
         """Register an instance for a plain HTTP client, and return the term of its lease.
 
@@ -76,9 +83,9 @@ class HttpInstanceCommands:
         ref = entry.ref
         follows_pod = ref.ip in self._groups.nacos_pods.by_address
         if id_ not in self._leases.by_id and group_key(ref) not in self._groups and not follows_pod:
-            return self._single_entries.register_single_entry(id_, entry, ref, term, now)
+            return self._single_entries.register_single_entry(id_, entry, ref, term, now, registrant)
         lease = self._leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=term, epoch=0, now=now)
-        lease_entry = self._entries.register_entry(lease, entry, now)
+        lease_entry = self._entries.register_entry(lease, entry, now, registrant)
         lease_entry.term = lease.term
         lease.protected = False
         self._superseded.remove_superseded_entries(lease, (lease_entry,), now)

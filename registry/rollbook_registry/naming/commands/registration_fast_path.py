@@ -27,6 +27,7 @@ from rollbook_registry.naming.model.leases import (
 )
 from rollbook_registry.naming.model.merge import ListedInstance, group_key, make_instance
 from rollbook_registry.naming.model.metadata_size import metadata_size
+from rollbook_registry.naming.state.pod_ownership import select_override
 
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef, Instance
@@ -68,13 +69,16 @@ class SingleEntryCommands:
         self._leases = leases
         self._has_replicas = has_replicas
 
-    def register_single_entry(self, id_: LeaseId, entry: Entry, ref: EntryRef, term: int, now: float) -> int:
+    def register_single_entry(
+        self, id_: LeaseId, entry: Entry, ref: EntryRef, term: int, now: float, registrant: str
+    ) -> int:
         """Create a plain HTTP client's lease with one interned entry, and return the lease's term."""
         term = max(self._ended_leases.forget_lease(id_), term) + 1
         lease = self._leases.by_id[id_] = Lease(id_, _HTTP, self._leases.ordinal, term, 0, now)
         lease.n = 1
         key, services = entry.service_key, self._services
         lease_entry = self._entries.make_lease_entry(lease, entry, ref, None, now)
+        lease_entry.registrant = registrant
         put = (self._store_single_entry(lease, lease_entry, key),)
         service = services.get(key) or services.add_service(key)
         version = self._instance_lists.last_version = self._instance_lists.last_version + 1
@@ -139,10 +143,11 @@ class SingleEntryCommands:
         if self._ended_leases.removed_instances:
             self._ended_leases.removed_instances.pop(lease.id, None)
         instance = make_instance(lease_entry, alive=lease_entry.alive)
-        if self._durable_records.overrides:
+        overrides, ref = self._durable_records.overrides, lease_entry.ref
+        if overrides and select_override(self._groups, ref, overrides.get(ref), pod=lease_entry.relayed_pod):
             instance = self._durable_records.override_instance(key, instance)
             if instance.metadata is not lease_entry.entry.metadata:
                 added = metadata_size(instance.metadata) - metadata_size(lease_entry.entry.metadata)
-                self._groups.exclude_override_size(group_key(lease_entry.ref), added)
+                self._groups.exclude_override_size(group_key(ref), added)
         self._groups.add_merged_entry(lease_entry, instance)
         return instance

@@ -194,6 +194,7 @@ class RegistrationCommands:
         now: float,
         *,
         replaced: Collection[Entry] = (),
+        registrant: str = "",
     ) -> int:
         """Register or update instances under an attached lease, and return the lease's term.
 
@@ -206,7 +207,7 @@ class RegistrationCommands:
         lease = self._writable_lease(id_, now)
         entries = list(entries)
         self._check_new_entries(id_, entries, now, limited=lease.expires)
-        registered = [self._entries.register_entry(lease, entry, now) for entry in entries]
+        registered = [self._entries.register_entry(lease, entry, now, registrant) for entry in entries]
         if replaced:
             refs = {entry.ref for entry in entries}
             for ref in (entry.ref for entry in replaced):
@@ -224,7 +225,9 @@ class RegistrationCommands:
         self._check_new_entries(id_, entries, now, limited=False)
         self._quotas.check_demand(demand)
 
-    def register_accepted_entries(self, id_: LeaseId, entries: Iterable[Entry], now: float) -> int:
+    def register_accepted_entries(
+        self, id_: LeaseId, entries: Iterable[Entry], now: float, registrant: str = ""
+    ) -> int:
         """Register some of the entries that :meth:`check_bulk_registration` has accepted.
 
         Pods that have ended since then are skipped, because their entries would have been removed by now.
@@ -237,7 +240,7 @@ class RegistrationCommands:
                     self._check_new_entries(id_, (entry,), now, limited=False)
                 except Problem:
                     continue
-                registered.append(self._entries.register_entry(lease, entry, now))
+                registered.append(self._entries.register_entry(lease, entry, now, registrant))
         return self._finish_registration(lease, registered, now)
 
     def complete_operator_sync(self, id_: LeaseId, now: float) -> None:
@@ -308,7 +311,11 @@ class RegistrationCommands:
     def remove_registrations(
         self, registrations: Iterable[Registration], reason: EventReason, now: float
     ) -> dict[Registration, int]:
-        """Remove the registrations that this replica can change, and return the rest with their replicas."""
+        """Remove the registrations that this replica can change, and return the rest with their replicas.
+
+        A connected publisher registers again afterward, unless the reason is ``RELEASED``, which means that
+        the publisher's own pod has asked for the removal.
+        """
         remaining = {}
         for registration in registrations:
             lease = self._leases.by_id.get(registration.lease)
@@ -321,7 +328,9 @@ class RegistrationCommands:
             if lease.origin != self._leases.ordinal:
                 # Take the lease over first, because only the owner's writes are replicated.
                 self._leases.acquire_lease(lease.id, kind=lease.kind, term=0, epoch=lease.epoch, now=now)
-            self._entries.remove_lease_entry(lease, lease_entry, reason, now)
+            self._entries.remove_lease_entry(
+                lease, lease_entry, reason, now, quietly=reason is EventReason.RELEASED
+            )
             self._remove_lease_if_empty(lease, reason, now)
         self._leases.commit_command(now)
         return remaining

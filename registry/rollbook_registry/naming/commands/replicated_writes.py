@@ -169,7 +169,6 @@ class ReplicatedWriteCommands:
         lease.term, lease.n = write.version
         lease.owner, lease.epoch, lease.synced = write.owner, write.epoch, write.synced
         lease.attached = write.attached
-        lease.registrant = ""  # another client may have registered the instance through the new origin
         if lease.orphan:
             self._leases.set_orphaned(lease, orphan=False)
         dropped = write.drop

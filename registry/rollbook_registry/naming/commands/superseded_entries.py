@@ -32,18 +32,22 @@ class SupersededEntries:
         """
         if not lease.kind.is_publisher:
             return
-        newest: dict[GroupKey, dict[tuple[str, int], int]] = {}
+        newest: dict[GroupKey, dict[tuple[str, int], LeaseEntry]] = {}
         for lease_entry in new_entries:
             key = group_key(lease_entry.ref)
             group = self._groups.get(key)
             if group is not None and len(group.entries) > 1:
-                orders, at = newest.setdefault(key, {}), (lease_entry.entry.ip, lease_entry.entry.port)
-                orders[at] = max(orders.get(at, 0), lease_entry.order)
-        for key, orders in newest.items():
+                at = lease_entry.entry.ip, lease_entry.entry.port
+                successors = newest.setdefault(key, {})
+                if at not in successors or successors[at].order < lease_entry.order:
+                    successors[at] = lease_entry
+        for key, successors in newest.items():
             group = self._groups.get(key)
             for other in group.entries if group is not None else ():
-                order = orders.get((other.entry.ip, other.entry.port), 0)
-                if other.lease == lease.id or not other.kind.has_connection or other.order >= order:
+                successor = successors.get((other.entry.ip, other.entry.port))
+                if successor is None or other.lease == lease.id or not other.kind.has_connection:
+                    continue
+                if other.order >= successor.order or not successor.can_replace(other):
                     continue
                 former = self._leases.by_id[other.lease]
                 own = former.holder is None and former.origin == self._leases.ordinal
@@ -78,11 +82,16 @@ class SupersededEntries:
         )
 
     def _competing_entries(self, lease_entry: LeaseEntry) -> Iterator[LeaseEntry]:
-        """Yield the entries that other leases hold for the same endpoint, excluding orphans."""
+        """Yield the entries of other leases that could replace this entry, excluding orphans."""
         group = self._groups.get(group_key(lease_entry.ref))
         for other in group.entries if group is not None else ():
             is_same = (other.entry.ip, other.entry.port) == (lease_entry.entry.ip, lease_entry.entry.port)
-            if is_same and other.lease != lease_entry.lease and not other.orphan:
+            if (
+                is_same
+                and other.lease != lease_entry.lease
+                and not other.orphan
+                and other.can_replace(lease_entry)
+            ):
                 yield other
 
     def _remove_superseded_entry(self, lease: Lease, lease_entry: LeaseEntry, now: float) -> None:

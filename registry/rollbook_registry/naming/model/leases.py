@@ -21,6 +21,7 @@ from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.identifiers import LeaseId, format_url_host
 from rollbook_common.kubernetes.pod_report_format import is_pod_report
 from rollbook_registry.naming.model.metadata_size import metadata_size
+from rollbook_registry.naming.model.registrants import get_registrant_pod, is_unverified
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -106,6 +107,7 @@ class LeaseEntry(msgspec.Struct, gc=False, kw_only=True, eq=False):
         down: Whether the publisher reports that the application is failing, or has not checked it yet.
         failure: The publisher's reason for ``down``, such as "Connection refused".
         proven: Whether the publisher has reported the application's state at least once.
+        registrant: The client that registered the entry, as described in ``registrants.py``.
         listed_alone: The resulting instance, if this is the only entry for its pod or endpoint.
     """
 
@@ -125,7 +127,20 @@ class LeaseEntry(msgspec.Struct, gc=False, kw_only=True, eq=False):
     proven: bool = True
     silent: bool = False
     orphan: bool = False
+    registrant: str = ""
     listed_alone: Instance | None = None
+
+    @property
+    def relayed_pod(self) -> str:
+        """The UID of the pod that registered this entry through its relay, if any."""
+        return "" if self.ref.owner else get_registrant_pod(self.registrant)
+
+    @property
+    def is_unverified(self) -> bool:
+        return is_unverified(self.registrant, self.ref.ip)
+
+    def can_replace(self, other: LeaseEntry) -> bool:
+        return not (self.is_unverified and other.relayed_pod)
 
     @property
     def alive(self) -> bool:
@@ -177,7 +192,6 @@ class Lease(msgspec.Struct, gc=False, eq=False):
     silent_count: int = 0
     protected: bool = False
     has_lost_entries: bool = False
-    registrant: str = ""  # the HTTP client that registered through this replica, from `name_http_client`
     # Store a single entry directly. Most leases have only one, and a dictionary would take more memory than
     # the lease itself.
     _entries: LeaseEntry | dict[EntryRef, LeaseEntry] | None = None
@@ -285,6 +299,7 @@ class EntryRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defa
     failure: str = ""
     proven: bool = True
     silent: bool = False
+    registrant: str = ""
 
 
 class LeaseWrite(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
@@ -357,6 +372,8 @@ def make_entry_record(lease_entry: LeaseEntry) -> EntryRecord:
         failure=lease_entry.failure,
         proven=lease_entry.proven,
         silent=lease_entry.silent,
+        # Other registrants affect only audit events, so they are omitted to keep snapshots small.
+        registrant=lease_entry.registrant if lease_entry.is_unverified or lease_entry.relayed_pod else "",
     )
 
 

@@ -18,6 +18,8 @@ depend on the order in which their entries arrive, so all replicas compute the s
   therefore has to check its application again.
 - As in Nacos, entries that do not belong to a pod are not merged, although identical entries appear only
   once. Every instance after the first has a digest of its lease ID appended to its key.
+- An entry that a pod registered through its relay hides the unverified entries for the same instance (see
+  ``registrants.py``).
 - The silence of a bridge replica says nothing about the instances that it copied. Its entries are therefore
   hidden while another replica publishes identical ones, instead of being listed again as unhealthy.
 - A bridge's copy is hidden by a persistent instance at the same endpoint, even before the bridge withdraws
@@ -93,6 +95,9 @@ class MergeRule(StrEnum):
     )
     RECREATED = _NOT_LISTED + gettext_noop(
         "it is an imported copy, and a persistent instance takes precedence"
+    )
+    UNVERIFIED = _NOT_LISTED + gettext_noop(
+        "an anonymous client registered it, and the pod's own registration takes precedence"
     )
     VERDICT = gettext_noop("this entry holds the result of a health check")
 
@@ -267,6 +272,8 @@ def _merge_endpoint_entries(entries: Collection[LeaseEntry]) -> Iterator[MergeDe
     if len(publishers) > 1:
         # Sort by first registration, so that an instance keeps its key when it registers again.
         publishers.sort(key=lambda e: (e.first_order, e.lease))
+        publishers, hidden = separate_unverified(publishers)
+        yield from (MergeDecision(e, MergeRule.UNVERIFIED) for e in hidden)
     live, is_persistent = any(not e.orphan for e in publishers), bool(seen)
     for lease_entry in publishers:
         if is_persistent and ORIGIN_KEY in lease_entry.entry.metadata:
@@ -281,6 +288,13 @@ def _merge_endpoint_entries(entries: Collection[LeaseEntry]) -> Iterator[MergeDe
             continue
         seen.append(decision.listed_instance)
         yield decision if len(seen) == 1 else _list_separately(decision)
+
+
+def separate_unverified(publishers: list[LeaseEntry]) -> tuple[list[LeaseEntry], list[LeaseEntry]]:
+    """Split an endpoint's entries into those that take effect and those that a pod's own entry hides."""
+    if not any(e.relayed_pod for e in publishers):
+        return publishers, []
+    return [e for e in publishers if not e.is_unverified], [e for e in publishers if e.is_unverified]
 
 
 def _is_superseded_copy(lease_entry: LeaseEntry, publishers: list[LeaseEntry]) -> bool:

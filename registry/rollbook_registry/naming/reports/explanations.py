@@ -63,7 +63,7 @@ def explain_with_reasons(
     ref = complete_ref(catalog, ref)
     group = catalog.groups.get(group_key(ref))
     decisions = list(apply_merge_rules(group.entries)) if group is not None else []
-    override = catalog.durable_records.overrides.get(ref)
+    override = catalog.find_override(ref)
     listed = find_listed_instance(catalog, ref)
     pod = catalog.pods.pod_state(ref.owner) if ref.owner else ""
     overridden_by = "" if override is None else describe_override_creator(override, with_name=with_authors)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Final
 
 from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE
@@ -51,10 +52,11 @@ class EntryTable:
         """Entries that their replica has removed, kept as orphans until their replacements arrive."""
         self._order = 0
 
-    def register_entry(self, lease: Lease, entry: Entry, now: float) -> LeaseEntry:
+    def register_entry(self, lease: Lease, entry: Entry, now: float, registrant: str = "") -> LeaseEntry:
         old = lease.find_entry(entry.ref)
         interned = self._intern_entry(entry, old)
         lease_entry = self.make_lease_entry(lease, interned, interned.ref, old, now)
+        lease_entry.registrant = registrant
         self.store_entry(lease, lease_entry, old)
         if old is not None and old.silent:
             self.record_entry_event(lease_entry, EventReason.RECOVERED)
@@ -106,6 +108,7 @@ class EntryTable:
             proven=record.proven,
             silent=record.silent,
             orphan=lease.orphan,
+            registrant=sys.intern(record.registrant),
         )
 
     def _intern_entry(self, entry: Entry, old: LeaseEntry | None) -> Entry:

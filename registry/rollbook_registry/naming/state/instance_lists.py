@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from rollbook_registry.naming.model.events import Event, ServiceChanged, ServiceRemoved
 from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.state.pod_instances import follow_pod
+from rollbook_registry.naming.state.pod_ownership import select_override
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -81,15 +82,22 @@ class InstanceLists:
 
     def _adjust_merged(self, key: GroupKey, merged: ListedInstances) -> ListedInstances:
         records, groups = self._durable_records, self._groups
+        apply_overrides = records.apply_overrides if self._may_have_override(key) else _leave_unchanged
         if groups.nacos_pods.by_address:
-            listed = follow_pod(groups, key, merged, records.apply_overrides)
+            listed = follow_pod(groups, key, merged, apply_overrides)
         else:
-            listed = records.apply_overrides(merged) if records.overrides else merged
+            listed = apply_overrides(merged)
         had_override = groups.override_sizes and key in groups.override_sizes
         if had_override or (records.override_metadata_size and listed != merged):
-            registered = follow_pod(groups, key, merged, lambda unchanged: unchanged)
+            registered = follow_pod(groups, key, merged, _leave_unchanged)
             groups.exclude_override_size(key, _measure_metadata(listed) - _measure_metadata(registered))
         return listed
+
+    def _may_have_override(self, key: GroupKey) -> bool:
+        overrides = self._durable_records.overrides
+        if not overrides:
+            return False
+        return isinstance(key, str) or select_override(self._groups, key, overrides.get(key)) is not None
 
     def update_service(
         self, service_key: ServiceKey, put: Sequence[Instance], drop: Sequence[InstanceKey], now: float
@@ -136,6 +144,10 @@ class InstanceLists:
         self._services.remove_service(key)
         self._empty_services.pop(key, None)
         self._events.append(ServiceRemoved(key))
+
+
+def _leave_unchanged(listed: ListedInstances) -> ListedInstances:
+    return listed
 
 
 def _measure_metadata(listed: ListedInstances) -> int:

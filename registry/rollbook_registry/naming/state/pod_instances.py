@@ -16,7 +16,12 @@ from rollbook.model.protect_threshold import eligible
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.api.nacos_clients import CONNECTION_TIME, ConnectionProblem, OtherServers
 from rollbook_common.kubernetes.pod_report_format import RELAY_KEY, InstancesState
-from rollbook_registry.naming.model.merge import GroupKey, ListedInstance, ListedInstances
+from rollbook_registry.naming.model.merge import (
+    GroupKey,
+    ListedInstance,
+    ListedInstances,
+    separate_unverified,
+)
 from rollbook_registry.naming.model.pod_report_rules import NacosPod, PodRule
 
 if TYPE_CHECKING:
@@ -44,7 +49,7 @@ def find_pod_rule(groups: EntryGroups, ref: EntryRef) -> tuple[NacosPod, PodRule
     pod, group = groups.nacos_pods.find_pod_at(ref.ip), groups.get(ref)
     if pod is None or group is None:
         return None
-    registrations = [e for e in group.entries if e.kind.is_publisher]
+    registrations, _ = separate_unverified([e for e in group.entries if e.kind.is_publisher])
     if not registrations:
         return None
     return pod, PodRule.DUPLICATE if _is_duplicate(groups, pod, ref) else pod.choose_rule(registrations)
@@ -131,22 +136,23 @@ def _apply_pod_rule(groups: EntryGroups, ref: EntryRef, listed: ListedInstances)
 def _adopt_duplicates(groups: EntryGroups, uid: str, listed: ListedInstances) -> ListedInstances:
     """Copy the metadata of hidden duplicates to the pod's instances, because Dubbo callers depend on it.
 
-    If the application disables its own registration, the pod's instance is disabled too.
+    If the application disables its own registration, the pod's instance is disabled too. An unverified
+    entry cannot disable it, and supplies the metadata only if there is no other duplicate.
     """
     endpoints = filter(None, map(groups.get, groups.list_pod_endpoints(uid)))
     registrations = [
         e for g in endpoints for e in g.entries if e.kind.is_publisher and ORIGIN_KEY not in e.entry.metadata
     ]
-    registrations.sort(key=lambda e: (e.order, e.lease))
-    newest = {(e.ref.service_key, e.ref.port): e.entry for e in registrations}
+    registrations.sort(key=lambda e: (not e.is_unverified, e.order, e.lease))
+    newest = {(e.ref.service_key, e.ref.port): e for e in registrations}
     result = []
     for one in listed:
         instance = one.instance
         if (duplicate := newest.get((one.service, instance.port))) is not None:
             instance = msgspec.structs.replace(
                 instance,
-                metadata=duplicate.metadata | instance.metadata,
-                enabled=instance.enabled and duplicate.enabled,
+                metadata=duplicate.entry.metadata | instance.metadata,
+                enabled=instance.enabled and (duplicate.entry.enabled or duplicate.is_unverified),
             )
         result.append(ListedInstance(one.service, instance))
     return tuple(result)

@@ -256,6 +256,7 @@ class DistroProtocol:
                 lease = self._catalog.get_lease(registration.lease)
                 if lease is not None and lease.origin == self.ordinal:
                     reason = EventReason.FORCED if message.forced else EventReason.DEREGISTERED
+                    reason = EventReason.RELEASED if message.released else reason
                     self._catalog.registrations.remove_registrations([registration], reason, now)
             case _:
                 pass
@@ -265,7 +266,11 @@ class DistroProtocol:
     def request_removal(
         self, registration: Registration, *, origin: int, reason: EventReason, now: float
     ) -> None:
-        request = RemovalRequest(registration=registration, forced=reason is EventReason.FORCED)
+        request = RemovalRequest(
+            registration=registration,
+            forced=reason is EventReason.FORCED,
+            released=reason is EventReason.RELEASED,
+        )
         self.outbox.route_to(origin, request, now)
 
     def replicate_writes(self, writes: list[LeaseWrite], pods: Iterable[PodRecord], now: float) -> None:

@@ -31,7 +31,7 @@ from rollbook_registry.replication.client_reports import ClientReport
 PROTOCOL_VERSION: Final = 1
 """Peers may be one version ahead or behind, which allows rolling upgrades and rollbacks."""
 
-MERGE_RULES_VERSION: Final = 5
+MERGE_RULES_VERSION: Final = 6
 """Version of the rules that merge entries into instance lists.
 
 Increment it whenever the same entries would produce different lists. Replicas with different versions do not
@@ -289,6 +289,7 @@ class RemovalRequest(PeerMessage, frozen=True, kw_only=True, tag="remove"):
 
     registration: Registration
     forced: bool = False
+    released: bool = False
 
 
 class RelayedMessage(PeerMessage, frozen=True, kw_only=True, tag="relay"):

@@ -134,7 +134,7 @@ class OverridesApi:
             )
             if namespace in {None, ref.namespace}
             and can_read(ref.service_key)
-            and wanted in {None, present := self._find_instance(ref) is not None}
+            and wanted in {None, present := self._is_in_effect(ref)}
             else None
             for ref, override in zip(list(overrides), list(overrides.values()), strict=True)
         )
@@ -213,6 +213,9 @@ class OverridesApi:
     def _find_instance(self, ref: EntryRef) -> Instance | None:
         return find_listed_instance(self._registry.catalog, ref)
 
+    def _is_in_effect(self, ref: EntryRef) -> bool:
+        return self._find_instance(ref) is not None and self._registry.catalog.find_override(ref) is not None
+
     def _check_override_exists(self, ref: EntryRef) -> None:
         if ref not in self._records.overrides:
             raise Problem(
@@ -223,7 +226,11 @@ class OverridesApi:
         override = self._records.overrides.get(ref)
         if override is None:
             raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
-        shown = _present_override(override, with_author=with_author)
+        # Omit values that do not apply to the current pod, or a client that edits the override would write
+        # them back for that pod.
+        shown = _present_override(
+            self._registry.catalog.find_override(ref) or Override(), with_author=with_author
+        )
         return make_json_response(
             OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref)),
             headers={"ETag": compute_etag(override)},
@@ -232,4 +239,4 @@ class OverridesApi:
 
 def _present_override(override: Override, *, with_author: bool) -> Override:
     author = get_override_author(override) if with_author else ""
-    return msgspec.structs.replace(override, made_by=author, made_at=0.0)
+    return msgspec.structs.replace(override, made_by=author, made_at=0.0, pod="", pod_at=None)

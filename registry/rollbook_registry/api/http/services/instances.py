@@ -41,7 +41,7 @@ from rollbook_registry.api.http.serving.middleware import (
     make_json_response,
 )
 from rollbook_registry.api.http.serving.service_access import find_service_filter
-from rollbook_registry.auth.audit import audit_as, get_audited_request, name_http_client, note_effect
+from rollbook_registry.auth.audit import audit_as, get_audited_request, name_registrant, note_effect
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
@@ -440,7 +440,7 @@ class InstancesApi:
         ref = entry.ref
         self._check_ephemeral(identity, entry, ref)
         lease = http_lease_id(ref)
-        term = self._registry.register_http_instance(lease, entry, client=name_http_client(identity, address))
+        term = self._registry.register_http_instance(lease, entry, client=name_registrant(identity, address))
         shown = self._registry.catalog.find_instance(ref, lease)
         assert shown is not None  # noqa: S101  # the operator allows it, so it must be listed
         return HttpReply(201, dump_json(RegistrationResult(instance=shown, term=term)))
@@ -597,7 +597,7 @@ class InstancesApi:
     def _is_own_instance(self, identity: ClientIdentity, address: str, ref: EntryRef) -> bool:
         if ref.owner and ref.owner == identity.pod_uid:
             return True
-        return self._registry.is_own_instance(http_lease_id(ref), ref, name_http_client(identity, address))
+        return self._registry.is_own_instance(http_lease_id(ref), ref, name_registrant(identity, address))
 
 
 def _register_unknown_instance(catalog: Catalog, lease: LeaseId, entry: Entry, now: float) -> None:

@@ -227,6 +227,7 @@ class NacosConnection:
         last_active_at: The monotonic time of the client's last message, in seconds.
         lease_id: The client's lease, or ``None`` until it registers an instance.
         published_entries: The client's instances, grouped by service.
+        registrant: The identity and address with which the client last registered an instance.
         config_listener: The client's configuration subscriptions.
         config_watcher: The client's fuzzy watches, or ``None`` if it has never started one.
         service_watcher: The equivalent of ``config_watcher`` for services.
@@ -249,6 +250,7 @@ class NacosConnection:
         "lease_id",
         "peer",
         "published_entries",
+        "registrant",
         "service_watcher",
         "stream",
     )
@@ -269,6 +271,7 @@ class NacosConnection:
         self.stream = stream
         self.last_active_at = now
         self.published_entries: dict[ServiceKey, list[Entry]] = {}
+        self.registrant = ""
         self._entry_count = 0
         self._large_list_turn: asyncio.Lock | None = None
         self._latest_write: asyncio.Task[None] | None = None
@@ -480,6 +483,7 @@ class NacosConnection:
             entries,
             check_holder=check_holder,
             on_accepted=lambda: self._remember_entries(key, entries),
+            registrant=self.registrant,
         )
         lease = registry.catalog.get_lease(lease_id)
         unwanted = dict.fromkeys(ref for ref in (lease.entries if lease else ()) if ref.service_key == key)
@@ -512,7 +516,9 @@ class NacosConnection:
         lease_id = self._ensure_lease()
         former = self.published_entries.get(key, ())
         self._context.registry.apply(
-            lambda c, now: c.registrations.register_entries(lease_id, entries, now, replaced=former)
+            lambda c, now: c.registrations.register_entries(
+                lease_id, entries, now, replaced=former, registrant=self.registrant
+            )
         )
 
     def _ensure_lease(self) -> LeaseId:

@@ -19,9 +19,10 @@ from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.grpc.fuzzy_service_watches import ServiceWatches
 from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight, parse_existing_ref
+from rollbook_registry.auth.audit import name_registrant
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.naming.state.pod_ownership import is_protected_from
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -79,6 +80,7 @@ class NamingRequestHandlers:
             entries.append(_to_ephemeral_entry(connection, key, _read_instance(request)))
         elif key not in connection.published_entries:
             await self._deregister_earlier_instance(connection.peer, identity, key, request.instance)
+        connection.registrant = name_registrant(identity, connection.peer.ip)
         await connection.publish_service_entries(key, entries)
         return messages.InstanceResponse(type=request.type or "")
 
@@ -101,8 +103,9 @@ class NamingRequestHandlers:
         if ref is None:
             return
         if peer.pod is None:
-            is_anonymous = identity.role is Role.NACOS_ANONYMOUS
-            if is_anonymous and self._context.relayed_pods.belongs_to_other_pod(ref.ip, source=peer.ip):
+            if is_protected_from(
+                self._context.registry.catalog.groups, ref, name_registrant(identity, peer.ip)
+            ):
                 return
             with contextlib.suppress(Problem):  # Without permission, the instance expires instead.
                 self._access.check_access(identity, key, WRITE)
@@ -154,6 +157,7 @@ class NamingRequestHandlers:
             entry = _to_ephemeral_entry(connection, key, instance)
             by_ref[entry.ref] = entry
         entries = [] if connection.is_closed else list(by_ref.values())
+        connection.registrant = name_registrant(identity, connection.peer.ip)
         await connection.publish_service_entries(key, entries)
         return messages.BatchInstanceResponse(type=request.type)
 

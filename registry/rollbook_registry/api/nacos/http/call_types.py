@@ -51,7 +51,7 @@ class NacosCall:
             requests.
         prepare_entry: A faster variant of ``prepare`` that takes an entry from `read_instance_query`.
         handle_entry: Handles an entry from `read_instance_query` directly, for requests that rarely repeat.
-            The last argument is from `name_http_client`. Returns ``None`` to fall back to the regular
+            The last argument is from `name_registrant`. Returns ``None`` to fall back to the regular
             handler.
         handle_form: A fast-path variant of ``handler`` for requests without Nacos-specific headers.
         depends_on_pod: Whether the response can depend on a relayed pod. If so, the router calls ``handler``

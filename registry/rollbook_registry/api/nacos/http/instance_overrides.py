@@ -74,8 +74,9 @@ class InstanceOverrides:
         """Validate a batch of changes before any of them is written."""
         overrides = self._registry.catalog.durable_records.overrides
         async for ref in paced(refs):
-            self._record_writer.check_may_override(ref, overrides.get(ref))
-            self.apply_override_change(overrides.get(ref, Override()), change)
+            current = self._record_writer.select_override(ref, overrides.get(ref))
+            self._record_writer.check_may_override(ref, current)
+            self.apply_override_change(current or Override(), change)
 
     @staticmethod
     def apply_override_change(known: Override, change: Callable[[Override], Override]) -> Override:
@@ -110,7 +111,9 @@ class InstanceOverrides:
             self._absent_since.pop(ref, None)
 
     def _is_instance_absent(self, ref: EntryRef) -> bool:
-        return self._registry.catalog.groups.get(group_key(ref)) is None
+        """Return whether an override's instance is gone, even if another pod now has the same endpoint."""
+        catalog = self._registry.catalog
+        return catalog.groups.get(group_key(ref)) is None or catalog.find_override(ref) is None
 
     def _find_nacos_overrides(self) -> list[EntryRef]:
         overrides = self._registry.catalog.durable_records.overrides

@@ -1,7 +1,8 @@
 """Handlers for instance registration, heartbeats, updates, and lookups in all Nacos HTTP API versions.
 
-As in the native API, each instance has its own lease. These handlers never modify instances that belong to a
-pod, because the operator and the sidecar manage those.
+As in the native API, each instance has its own lease. These handlers never modify instances that the
+operator or a sidecar has registered. ``naming/state/pod_ownership.py`` decides who can change the instances
+that a pod's application has registered.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from rollbook.model.identifiers import (
     NO_PORT,
     ServiceKey,
     format_instance_key,
+    unmap_ipv4,
 )
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
 from rollbook_registry.api.http.declarations.route_types import HttpReply
@@ -40,12 +42,18 @@ from rollbook_registry.api.nacos.service_names import (
     parse_cluster_name,
     parse_service_key,
 )
-from rollbook_registry.auth.audit import audit_as, name_http_client, note_effect
+from rollbook_registry.auth.audit import audit_as, name_registrant, note_effect
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.naming.model.metadata_size import metadata_size
+from rollbook_registry.naming.model.registrants import POD_PREFIX, get_registrant_pod, is_unverified
+from rollbook_registry.naming.state.pod_ownership import (
+    find_relayed_pod,
+    is_protected_from,
+    make_outsider_error,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -81,11 +89,6 @@ UNKNOWN_INSTANCE: Final = 20404
 """The heartbeat response code that tells the client to register again."""
 
 _MAX_CACHED_REPLIES: Final = 1000
-
-_POD_ADDRESS_DENIAL: Final = (
-    "{ip} is the address of a pod; send the request from that pod to its sidecar at 127.0.0.1:8848, or use "
-    "`rollbook offline`"
-)
 
 _UNKNOWN_INSTANCE_V3: Final = HttpReply(200, b'{"code":21003,"message":"instance not found","data":null}')
 
@@ -130,7 +133,7 @@ class InstanceHandlers:
         self._record_writer = context.record_writer
         self._instance_overrides = instance_overrides
         self._access = context.service_access
-        self._relayed_pods = context.relayed_pods
+        self._groups = context.registry.catalog.groups
         self._switches = switches
         self._udp_subscribers = udp_subscribers
         self._heartbeat_counts = context.metrics.heartbeats.counts
@@ -142,7 +145,7 @@ class InstanceHandlers:
         codec.require_endpoint(parameters)
         entry = read_instance_entry(parameters)
         return lambda address, _, identity: self.register_entry(
-            entry, codec, name_http_client(identity, address), interned=False
+            entry, codec, name_registrant(identity, address), interned=False
         )
 
     def register_entry(
@@ -160,26 +163,23 @@ class InstanceHandlers:
             return self.prepare_registration(parameters, codec)
         codec.require_endpoint(parameters)
         heartbeat, ok = self._read_heartbeat(parameters), codec.ok
-        return lambda _, __, ___: ok if self._record_heartbeat(heartbeat) else _UNKNOWN_INSTANCE_V3
+        return lambda address, _, identity: (
+            ok if self._record_heartbeat(heartbeat, identity, address) else _UNKNOWN_INSTANCE_V3
+        )
 
-    def _register_ephemeral(self, entry: Entry, *, interned: bool = False, client: str = "") -> None:
+    def _register_ephemeral(self, entry: Entry, *, client: str, interned: bool = False) -> None:
         lease = http_lease_id(entry)
-        if client and lease in self._registry.catalog.leases.by_id:
-            self._check_can_replace(lease, entry, client)
+        if lease in self._registry.catalog.leases.by_id:
+            self._check_can_use_lease(lease, entry.ref, client)
         self._service_persistence.register_immediately(
             entry.service_key, self._registry.register_http_instance, lease, entry, client, interned
         )
 
-    def _check_can_replace(self, lease: LeaseId, entry: Entry, client: str) -> None:
-        """Keep anonymous clients from replacing the instance of a pod by registering it again."""
-        identity_name, _, source = client.rpartition(" ")
-        is_anonymous = not identity_name
-        if not (is_anonymous and self._relayed_pods.belongs_to_other_pod(entry.ip, source=source)):
-            return
-        # A pod that bypasses its relay through a proxy has the proxy's source address, so also allow the
-        # client that last registered the instance.
-        if not self._registry.is_own_instance(lease, entry.ref, client):
-            raise Problem("forbidden", _POD_ADDRESS_DENIAL.format(ip=entry.ip))
+    def _check_can_use_lease(self, lease: LeaseId, ref: EntryRef, client: str) -> None:
+        """Keep anonymous clients from replacing or renewing a pod's registration."""
+        is_own = self._registry.is_own_instance(lease, ref, client)
+        if not is_own and is_protected_from(self._groups, ref, client):
+            raise make_outsider_error(ref.ip)
 
     async def register_persistent_instance(self, request: RequestContext) -> None:
         entry = read_instance_entry(request.parameters)
@@ -197,7 +197,8 @@ class InstanceHandlers:
         """Deregister an instance, whichever cluster it is in.
 
         As in Nacos, this succeeds without any effect if the instance does not exist or was registered in
-        another way, such as over gRPC.
+        another way, such as over gRPC. The exception is a pod that deregisters its own relayed instance,
+        because a ``preStop`` script cannot use the application's gRPC connection.
         """
         parameters = request.parameters
         request.codec.require_endpoint(parameters)
@@ -210,10 +211,19 @@ class InstanceHandlers:
             if self._record_writer.find_persistent_instance(ref) is not None:
                 await self._record_writer.delete_persistent_instance(ref)
             return
+        if own := self._find_relayed_instances(request, ref):
+            for each in own:
+                # The reason RELEASED keeps a gRPC connection from restoring the instance.
+                is_http = self._registry.catalog.find_registrant(http_lease_id(each), each).startswith(
+                    POD_PREFIX
+                )
+                reason = EventReason.DEREGISTERED if is_http else EventReason.RELEASED
+                await self._registry.deregister_everywhere(each, include_operators=False, reason=reason)
+            return
         registered = self._find_http_registration(ref)
         if registered is None:
             if self._instances_at_endpoint(ref):
-                self._reject_pod_instance(request, ref)
+                self._reject_pod_instance(request, self._find_cluster_ref(ref))
                 advice = (
                     "the instance is not an ephemeral HTTP registration; send ephemeral=false if it is "
                     "persistent, or update it with enabled=false to stop its traffic"
@@ -222,15 +232,23 @@ class InstanceHandlers:
             return
         lease = http_lease_id(registered)
         is_own = self._registry.is_own_instance(
-            lease, ref, name_http_client(request.identity, request.client_ip)
+            lease, registered, name_registrant(request.identity, request.client_ip)
         )
         if not is_own:
-            self._reject_pod_instance(request, ref)
+            self._reject_pod_instance(request, registered)
         self._registry.apply(lambda c, now: c.registrations.deregister_entries(lease, [registered], now))
         if not is_own:
             audit_as("instance.remove")
             note_effect()
             self._registry.record_author(ref.service_key, registered.key, EventReason.DEREGISTERED)
+
+    def _find_relayed_instances(self, request: RequestContext, ref: EntryRef) -> list[EntryRef]:
+        """Return the instances that the client's own pod has registered at an endpoint through its relay."""
+        is_pod = request.pod is not None and request.pod.is_restricted
+        if not is_pod and unmap_ipv4(request.client_ip) != ref.ip:
+            return []
+        candidates = [ref] if find_relayed_pod(self._groups, ref) else self._list_cluster_refs(ref)
+        return [each for each in candidates if find_relayed_pod(self._groups, each)]
 
     # --- heartbeats ------------------------------------------------------------------------------------
 
@@ -248,8 +266,8 @@ class InstanceHandlers:
         return self._prepare_heartbeat_reply(NacosHeartbeat(entry.ref, http_lease_id(entry)))
 
     def _prepare_heartbeat_reply(self, heartbeat: NacosHeartbeat) -> PreparedCall:
-        def answer(_: str, __: str, ___: ClientIdentity) -> HttpReply:
-            known = self._record_heartbeat(heartbeat)
+        def answer(address: str, _: str, identity: ClientIdentity) -> HttpReply:
+            known = self._record_heartbeat(heartbeat, identity, address)
             return self._heartbeat_reply(self._heartbeat_interval_ms(heartbeat), known=known)
 
         return answer
@@ -270,27 +288,42 @@ class InstanceHandlers:
         ref = entry.ref
         return NacosHeartbeat(ref, http_lease_id(ref), entry)
 
-    def _record_heartbeat(self, heartbeat: NacosHeartbeat) -> bool:
+    def _record_heartbeat(self, heartbeat: NacosHeartbeat, identity: ClientIdentity, address: str) -> bool:
         """Renew an instance's lease, whichever cluster it is in, and return whether it is registered.
 
         If the instance is unknown and the heartbeat includes its registration, register it. The exception is
         a heartbeat that arrives within one heartbeat interval of a deregistration. It was probably already in
         flight, so it is acknowledged but ignored.
         """
-        ref, lease = heartbeat.ref, heartbeat.lease_id
+        if self._renew_lease(heartbeat.lease_id, heartbeat.ref, identity, address):
+            return True
+        elsewhere = self._find_http_registration(heartbeat.ref)
+        if elsewhere is not None and self._renew_lease(
+            http_lease_id(elsewhere), elsewhere, identity, address
+        ):
+            return True
+        return self._register_from_heartbeat(heartbeat, name_registrant(identity, address))
+
+    def _renew_lease(self, lease: LeaseId, ref: EntryRef, identity: ClientIdentity, address: str) -> bool:
+        registrant = self._registry.catalog.find_registrant(lease, ref)
+        if identity.pod_uid and identity.role is Role.POD:
+            # Someone else may have registered this endpoint while the pod had no instance. Treat that
+            # registration as missing, so that the application replaces it instead of keeping it alive.
+            is_other_pod = get_registrant_pod(registrant) not in {"", identity.pod_uid}
+            if is_other_pod or is_unverified(registrant, ref.ip):
+                return False
+        elif registrant.startswith(POD_PREFIX):
+            self._check_can_use_lease(lease, ref, name_registrant(identity, address))
         try:
             self._registry.record_http_heartbeat(lease, ref, term=0)
         except Problem as problem:
             if problem.code not in {"unknown_instance", "lease_ended"}:
                 raise
-            elsewhere = self._find_http_registration(ref)
-            if elsewhere is not None:
-                return self._record_heartbeat(NacosHeartbeat(elsewhere, http_lease_id(elsewhere)))
-            return self._register_from_heartbeat(heartbeat)
+            return False
         self._heartbeat_counts["nacos", "heard"] += 1
         return True
 
-    def _register_from_heartbeat(self, heartbeat: NacosHeartbeat) -> bool:
+    def _register_from_heartbeat(self, heartbeat: NacosHeartbeat, client: str) -> bool:
         if heartbeat.entry is None:
             self._heartbeat_counts["nacos", "unknown"] += 1
             return False
@@ -298,15 +331,16 @@ class InstanceHandlers:
         if self._registry.catalog.ended_leases.was_deregistered(heartbeat.lease_id, since=since):
             self._heartbeat_counts["nacos", "late"] += 1
             return True
-        self._register_ephemeral(heartbeat.entry)
+        self._register_ephemeral(heartbeat.entry, client=client)
         self._heartbeat_counts["nacos", "registered"] += 1
         return True
 
     def _heartbeat_interval_ms(self, heartbeat: NacosHeartbeat) -> int:
-        override = self._registry.catalog.durable_records.overrides.get(heartbeat.ref)
+        catalog = self._registry.catalog
+        override = catalog.find_override(heartbeat.ref) if catalog.durable_records.overrides else None
         interval = override.metadata.get(HEARTBEAT_INTERVAL_KEY) if override is not None else None
         if interval is None:
-            lease = self._registry.catalog.get_lease(heartbeat.lease_id)
+            lease = catalog.get_lease(heartbeat.lease_id)
             held = lease.find_entry(heartbeat.ref) if lease is not None else None
             interval = held.entry.metadata.get(HEARTBEAT_INTERVAL_KEY) if held is not None else None
         # The value was validated at registration, so int() cannot fail.
@@ -499,7 +533,7 @@ class InstanceHandlers:
         key = parameters.get_target_service()
         metadata = restore_metadata(parse_nacos_metadata(parameters.require_text("metadata")))
         found = self._find_batch_targets(key, parameters)
-        targets = {ref: kind for ref, kind in found.items() if self._may_use_address(request, ref.ip)}
+        targets = {ref: kind for ref, kind in found.items() if self._may_change(request, ref)}
         if (size := len(targets) * metadata_size(metadata)) > MAX_BATCH_METADATA:
             accepted = f"at most {MAX_BATCH_METADATA} bytes; update fewer instances in each request"
             raise bad_size("metadata", f"{size} bytes for {len(targets)} instances", accepted)
@@ -587,11 +621,13 @@ class InstanceHandlers:
         """
         if self._is_http_registered(ref):
             return ref
+        return next(filter(self._is_http_registered, self._list_cluster_refs(ref)), None)
+
+    def _list_cluster_refs(self, ref: EntryRef) -> list[EntryRef]:
         # Search by cluster instead of scanning every instance, because a whole fleet may be re-registering
         # through heartbeats at the same time.
         service = self._registry.catalog.get_service(ref.service_key)
-        others = (msgspec.structs.replace(ref, cluster=c) for c in (service.clusters if service else ()))
-        return next((other for other in others if self._is_http_registered(other)), None)
+        return [msgspec.structs.replace(ref, cluster=c) for c in (service.clusters if service else ())]
 
     def _is_http_registered(self, ref: EntryRef) -> bool:
         lease = self._registry.catalog.get_lease(http_lease_id(ref))
@@ -602,22 +638,15 @@ class InstanceHandlers:
         instances = service.instances.values() if service is not None else ()
         return [i for i in instances if i.port == ref.port and i.ip == ref.ip]
 
-    def _may_use_address(self, request: RequestContext, ip: str) -> bool:
-        """Return whether the client is allowed to change instances at ``ip``.
-
-        A relayed pod can use only its own addresses. An anonymous client can use a Nacos pod's address only
-        if the request comes from that pod.
-        """
+    def _may_change(self, request: RequestContext, ref: EntryRef) -> bool:
         if request.pod is not None and request.pod.is_restricted:
-            return ip in request.pod.addresses
-        if request.identity.role is not Role.NACOS_ANONYMOUS:
-            return True
-        return not self._relayed_pods.belongs_to_other_pod(ip, source=request.client_ip)
+            return ref.ip in request.pod.addresses
+        return not is_protected_from(self._groups, ref, name_registrant(request.identity, request.client_ip))
 
     def _reject_pod_instance(self, request: RequestContext, ref: EntryRef) -> None:
         """Reject a change at another pod's address, or to an instance that only the operator registered."""
-        if not self._may_use_address(request, ref.ip):
-            raise NacosError(_POD_ADDRESS_DENIAL.format(ip=ref.ip), status=403, code=NacosErrorCode.DENIED)
+        if not self._may_change(request, ref):
+            raise NacosError(make_outsider_error(ref.ip).detail, status=403, code=NacosErrorCode.DENIED)
         found = self._instances_at_endpoint(ref)
         if found and all(instance.owner for instance in found):
             raise NacosError(

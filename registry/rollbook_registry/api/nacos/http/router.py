@@ -48,7 +48,7 @@ from rollbook_registry.api.nacos.http.users import UserHandlers
 from rollbook_registry.api.nacos.http.v3_admin import make_admin_calls, make_unsupported_error
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod, get_relayed_pod
 from rollbook_registry.api.nacos.service_names import grouped_service_name
-from rollbook_registry.auth.audit import AuditedRequest, get_audited_request, name_http_client
+from rollbook_registry.auth.audit import AuditedRequest, get_audited_request, name_registrant
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.auth.core.identity import (
@@ -358,7 +358,7 @@ class NacosHttpApi:
                     if self._is_open and not request.head.authorization
                     else self._admit_change(call, entry.service_key, common, request.head)
                 )
-                return identity and call.handle_entry(entry, codec, name_http_client(identity, request.peer))
+                return identity and call.handle_entry(entry, codec, name_registrant(identity, request.peer))
         if call.handle_form is not None:
             return self._handle_form(call, call.handle_form, codec, request, query)
         handler = self.find_fast_path_handler(method_and_path, query)

@@ -341,9 +341,9 @@ class _CatalogWithoutFastPath(Catalog):
         super().__init__(timings)
         self.single_entries.register_single_entry = self._register
 
-    def _register(self, id_, entry, ref, term, now):
+    def _register(self, id_, entry, ref, term, now, registrant):
         lease = self.leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=term, epoch=0, now=now)
-        held = self.leases._entries.register_entry(lease, entry, now)
+        held = self.leases._entries.register_entry(lease, entry, now, registrant)
         self.superseded.remove_superseded_entries(lease, (held,), now)
         self.leases.schedule_expiry(lease, (held,))
         self.leases.commit_command(now)
@@ -370,7 +370,9 @@ def test_http_registration_fast_path_matches_the_general_path(entry):
         catalog.record_changes.apply_durable_records([OverrideChange(an_entry(owner="u").ref, override)], 0.0)
         for now in (1.0, 2.0):
             # On the second pass, the catalog remembers the previous term and the removal.
-            catalog.http_instances.register_http_instance(lease, entry, term=2, now=now)
+            catalog.http_instances.register_http_instance(
+                lease, entry, term=2, now=now, registrant="192.0.2.8"
+            )
             known = catalog.get_lease(lease)
             state = (
                 known.down,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from tests.support.registry.catalog import SimulatedCatalog, a_ref, a_write, an_entry
 
@@ -122,6 +123,13 @@ def recreated(state):
     define(state)
 
 
+def unverified(state):
+    for lease, registrant in (("a", "pod:uid 10.0.0.1"), ("b", "192.0.2.8")):
+        write = a_write(an_entry(), lease=lease)
+        write.put[0] = msgspec.structs.replace(write.put[0], registrant=registrant)
+        state.apply_write(write)
+
+
 def orphan(state):
     state.apply_write(a_write(an_entry(), lease="lost"))
     state.enter("a", an_entry())
@@ -226,6 +234,7 @@ RULE_SCENARIOS = [
         pods_orphan,
         "it is healthy: its heartbeats and health check are passing",
     ),
+    (MergeRule.UNVERIFIED, unverified, "it is healthy: its heartbeats and health check are passing"),
     (MergeRule.VERDICT, checked, "it is healthy: the registry's last health check passed"),
 ]
 
