@@ -1,7 +1,7 @@
 """An instance that a pod registers through its relay belongs to that pod, even with the chart's defaults.
 
-The sidecar connects from loopback, as it appears to if the registry is in a mesh. A pod that a test does not
-report is one that started while the operator was down.
+The sidecar connects from loopback, which simulates a registry in a mesh. An unreported pod simulates a pod
+that started while the operator was down.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from tests.support.registry.servers import starter, until
 from rollbook.model import Entry, EntryRef
 from rollbook.model.records import NACOS_OVERRIDE_REASON, Override
 from rollbook.protocol import GonePod
+from rollbook_common.kubernetes.pod_report_format import ReportedState
 from rollbook_registry.api.nacos.http import instance_overrides
 from rollbook_registry.naming.model.record_kinds import OverrideChange
 
@@ -183,7 +184,7 @@ async def test_every_replica_protects_the_instance_even_after_a_restart(scene, p
             assert [await own.direct(method, source=OUTSIDER) for method in ("PUT", "DELETE")] == [403, 403]
         assert await own.direct("DELETE") == 200
         assert scene.instances() == []
-        # Otherwise, the replica that has the gRPC connection would restore the instance.
+        # If the lease were marked as having lost entries, the gRPC connection would restore the instance.
         assert not any(each.has_lost_entries for each in cluster.running[0].catalog.leases.by_id.values())
 
 
@@ -291,7 +292,8 @@ async def test_outsider_cannot_take_a_pod_offline_before_it_registers(scene, own
     assert not scene.registry.catalog.durable_records.overrides
 
 
-async def test_outsider_cannot_undo_the_update_of_a_pod_whose_application_is_restarting(own):
+async def test_outsider_cannot_undo_the_update_of_a_pod_whose_application_is_restarting(scene, own):
+    await scene.report_pod(own.ip)
     await own.register("http")
     await own.relayed("PUT", enabled="false")
     await own.relayed("DELETE")
@@ -311,6 +313,8 @@ async def test_next_pod_at_an_address_does_not_inherit_an_override(scene, own, p
     else:
         await getattr(own, author)("PUT", enabled="false")
     assert own.describe() == [(False, {})]
+    await scene.report_pod(own.ip, state=ReportedState.STOPPED)
+    await until(lambda: scene.registry.catalog.groups.nacos_pods.find_pod(UID).is_stopping)
     await own.replace_pod()
     await own.register(protocol)
     assert own.describe() == [(True, {})]
@@ -322,7 +326,7 @@ async def test_next_pod_at_an_address_does_not_inherit_an_override(scene, own, p
     assert own.describe() == [(True, {"a": "b"})]
 
 
-async def test_override_is_deleted_with_its_own_pod_only(scene, own):
+async def test_deleting_a_pod_deletes_only_its_own_overrides(scene, own):
     overrides = scene.registry.catalog.durable_records.overrides
     await scene.report_pod(own.ip)
     await own.register("http")
@@ -363,9 +367,89 @@ async def test_pod_deregisters_its_grpc_instance_over_http(own, route, monkeypat
     assert own.describe() == [(True, {})]
 
 
-async def test_http_deregistration_of_another_grpc_instance_is_ignored_as_in_nacos_but_logged(scene, own):
+async def test_http_deregistration_of_an_unrelayed_grpc_instance_is_ignored_and_logged(scene, own):
     await send_as_outsider(scene, "registerInstance")
     with capture_logs() as logs:
         assert await own.direct("DELETE") == 200
     assert own.describe() == [(True, {})]
     assert "deregistration_ignored" in [event["event"] for event in logs]
+
+
+@each_protocol
+async def test_instance_still_belongs_to_the_pod_after_a_direct_registration(own, protocol):
+    await own.register(protocol)
+    assert await own.direct("POST") == 200
+    assert await own.direct("PUT", source=OUTSIDER, enabled="false") == 403
+    assert await own.relayed("DELETE") == 200
+    assert own.describe() == []
+
+
+async def test_direct_update_does_not_adopt_the_values_of_an_outsider(scene, own):
+    await scene.report_pod(own.ip)
+    await own.direct("POST", source=OUTSIDER)
+    await own.direct("PUT", source=OUTSIDER, enabled="false")
+    assert await own.direct("PATCH", metadata="a=b") == 200
+    await own.register("grpc")
+    assert own.describe() == [(True, {"a": "b"})]
+
+
+async def test_override_is_for_the_reported_pod_even_if_its_predecessor_is_still_registered(scene, own):
+    await own.register("http")
+    await own.replace_pod()
+    await scene.report_pod(own.ip, uid="successor")
+    await scene.as_operator("POST", f"{NATIVE_PATH}/offline?namespace=shop")
+    await own.register("http")
+    assert own.describe() == [(False, {})]
+
+
+async def test_pod_deregisters_only_the_instance_in_the_cluster_that_it_names(scene, own):
+    await own.register("grpc")
+    await own.direct("POST", clusterName="other")
+    await own.relayed("DELETE", clusterName="other")
+    assert list(scene.registry.catalog.get_service(ORDERS).instances) == [REF.key]
+
+
+@pytest.mark.parametrize("author", ["pod", "administrator"])
+async def test_unannotated_pod_does_not_inherit_an_override(scene, own, author):
+    await own.register("http")
+    if author == "pod":
+        await own.relayed("PUT", enabled="false")
+    else:
+        await scene.as_operator("POST", f"{NATIVE_PATH}/offline?namespace=shop")
+    await own.relayed("DELETE")
+    await own.direct("POST")
+    assert own.describe() == [(True, {})]
+    assert await own.direct("PATCH", source=OUTSIDER, metadata="a=b") == 200
+    assert own.describe() == [(True, {"a": "b"})]
+
+
+@pytest.mark.parametrize("state", [None, ReportedState.READY])
+async def test_relayed_update_applies_to_an_instance_that_the_pod_registered_directly(scene, own, state):
+    if state:
+        await scene.report_pod(own.ip, state=state)
+    await own.direct("POST")
+    await own.relayed("PUT", enabled="false")
+    assert own.describe() == [(False, {})]
+
+
+async def test_pod_can_update_its_instance_again_after_an_administrator_brings_it_back_online(scene, own):
+    async def take_offline_and_back():
+        await scene.as_operator("POST", f"{NATIVE_PATH}/offline?namespace=shop")
+        assert await own.relayed("PUT", enabled="true") == 403
+        await scene.as_operator("POST", f"{NATIVE_PATH}/online?namespace=shop")
+
+    await own.register("grpc")
+    await own.relayed("PUT", metadata="a=b")
+    await take_offline_and_back()
+    assert await own.relayed("PATCH", enabled="false") == 200
+    assert own.describe() == [(False, {"a": "b"})]
+    await scene.as_operator("PUT", f"{NATIVE_PATH}/override?namespace=shop", b'{"weight": 0.5}')
+    await take_offline_and_back()
+    assert await own.relayed("PUT", weight="2") == 403
+
+
+async def test_script_cannot_deregister_an_instance_that_the_operator_also_registered(scene, own):
+    scene.operator.put(Entry(service="orders", namespace="shop", ip=own.ip, port=8080, owner=UID, ready=True))
+    await scene.report_pod(own.ip)
+    await own.register("grpc")
+    assert await own.relayed("DELETE") == 403

@@ -12,7 +12,7 @@ rules:
   - apiGroups: ["authentication.k8s.io"]
     resources: ["tokenreviews"]
     verbs: ["create"]
-  # Allows the registry to verify the address of a pod that connects through a proxy while the operator is down.
+  # Allows the registry to verify the address of a pod that connects through a proxy before the operator has reported it.
   - apiGroups: [""]
     resources: ["pods"]
     verbs: ["get"]

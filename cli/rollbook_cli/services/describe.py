@@ -92,8 +92,12 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
             more["settings"] = settings
         if more["settings"] or listed.saved_split:
             more["split"] = describe_split(settings, listed)
+        # An override can have the key of a registered instance and still be meant for an earlier pod.
+        keys = {each.key for each in listed.instances}
         more["overrides"] = {
-            o.key: o.override for o in await fetch_overrides(api) if o.present and get_service_key(o) == key
+            o.key: o.override
+            for o in await fetch_overrides(api)
+            if get_service_key(o) == key and (o.present or o.key not in keys)
         }
     fields = msgspec.structs.asdict(listed)
     del fields["saved_split"]  # It is shown as the split.

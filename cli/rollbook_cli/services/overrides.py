@@ -97,7 +97,8 @@ async def get_overrides(api: ApiClient, service: str | None, *, absent: bool, ou
     """List instance overrides.
 
     Without SERVICE, the command lists the overrides in all namespaces. If the REGISTERED column shows "no",
-    either the instance has not registered yet or the key in the override is mistyped.
+    the instance has not registered yet, the key in the override is mistyped, or the override was not written
+    for the pod that now has the address.
     """
     await print_overrides(api, service, output, absent=absent)
     if service is not None:

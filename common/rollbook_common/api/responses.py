@@ -46,7 +46,7 @@ class PersistentInstances(msgspec.Struct, kw_only=True):
 
 
 class OverrideListed(msgspec.Struct, kw_only=True):
-    """An override in a listing. `present` indicates whether its instance is currently registered.
+    """An override in a listing. `present` indicates whether it applies to a registered instance.
 
     Send `etag` in `If-Match` to make a write conditional.
     """

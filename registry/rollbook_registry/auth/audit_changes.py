@@ -44,7 +44,7 @@ _LIST_FIELDS: Final = frozenset(
 )
 _NESTED_FIELDS: Final = frozenset({"balancing", "proxy"})
 _BOOKKEEPING_FIELDS: Final = frozenset(
-    {"series", "unaudited_resets", "at", "made_at", "made_by", "pod", "pod_at"}
+    {"series", "unaudited_resets", "at", "made_at", "made_by", "pod", "pod_at", "pod_values"}
 )
 _API_NAMES: Final = {"admin": "administrator"}
 
@@ -65,9 +65,9 @@ def audit_replacement(change: RecordChange) -> None:
 
 
 def _strip_times(record: object) -> object:
-    """Remove the timestamps that every write renews, even if it repeats the stored values."""
+    """Remove the bookkeeping that every write renews, even if it repeats the stored values."""
     return (
-        msgspec.structs.replace(record, at=0.0, made_at=0.0, pod_at=None)
+        msgspec.structs.replace(record, at=0.0, made_at=0.0, pod_at=None, pod_values=False)
         if isinstance(record, Override)
         else record
     )

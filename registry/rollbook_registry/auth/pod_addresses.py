@@ -64,6 +64,6 @@ class PodAddressLookup:
                 "pod_address_unknown",
                 who=identity.name,
                 detail=str(error) or type(error).__name__,
-                effect="the pod cannot register through its relay until the operator reports it",
+                effect="the pod cannot register until it reconnects or the operator reports it",
             )
             return ()

@@ -35,6 +35,7 @@ from rollbook_registry.naming.model.record_kinds import (
 )
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.record_creators import (
+    ANONYMOUS_CREATOR,
     POD_CREATOR,
     anonymous_creator_address,
     get_override_author,
@@ -43,7 +44,8 @@ from rollbook_registry.naming.reports.record_creators import (
 )
 from rollbook_registry.naming.state.pod_ownership import (
     NO_POD,
-    find_relayed_pod,
+    can_belong_to,
+    find_current_pod,
     get_override_pod,
     is_outsider,
     make_outsider_error,
@@ -242,16 +244,21 @@ class RecordWriter:
     # --- overrides -------------------------------------------------------------------------------------
 
     def select_override(self, ref: EntryRef, stored: Override | None) -> Override | None:
-        """Return the override that a write builds on. A pod never inherits values that were not for it."""
-        return select_override(self._catalog.groups, ref, stored, pod=_get_current_pod())
+        """Return the override that a write builds on, or ``None`` if the stored override does not apply."""
+        is_application = CURRENT_IDENTITY.get().role in {Role.POD, Role.NACOS_ANONYMOUS}
+        pod = self._choose_override_pod(ref) if is_application else ""
+        return select_override(self._catalog.groups, ref, stored, pod="" if pod == NO_POD else pod)
 
     def _choose_override_pod(self, ref: EntryRef) -> str:
+        """Return the pod that the current client's override is for."""
         identity, groups = CURRENT_IDENTITY.get(), self._catalog.groups
-        if ref.owner:
-            return ""  # the key already contains the pod
+        if ref.owner or ref in self._records.persistent_instances:
+            return ""  # only ephemeral instances without an owner pass from one pod to the next
+        if identity.role is Role.POD:
+            return identity.pod_uid
         if identity.role is Role.NACOS_ANONYMOUS and is_outsider(groups, unmap_ipv4(identity.name), ref.ip):
             return NO_POD
-        return _get_current_pod() or find_relayed_pod(groups, ref)
+        return find_current_pod(groups, ref)
 
     def check_may_override(
         self, ref: EntryRef, stored: Override | None, *, only_enabled: bool = False
@@ -326,7 +333,9 @@ class RecordWriter:
             # the instance offline.
             author = get_override_author(before)
             reason = before.reason if reason == NACOS_OVERRIDE_REASON else reason
-        pod = self._choose_override_pod(ref)
+        pod, groups = self._choose_override_pod(ref), self._catalog.groups
+        if pod != NO_POD and not (find_current_pod(groups, ref) or can_belong_to(groups, ref, pod)):
+            pod = ""  # an unreported pod registered without its relay, so only the address identifies it
         return msgspec.structs.replace(
             wanted,
             reason=reason,
@@ -335,6 +344,7 @@ class RecordWriter:
             made_at=now if author else 0.0,
             pod=pod,
             pod_at=now if pod else None,
+            pod_values=only_enabled and wanted.enabled is False and _has_pod_values(before),
         )
 
     async def bring_online(self, ref: EntryRef) -> None:
@@ -347,6 +357,9 @@ class RecordWriter:
                 return None
             if override.weight is None and not override.metadata:
                 return OverrideChange(ref, None)
+            if override.pod_values and _has_pod_values(override):
+                # Only the pod's own update remains, so let the pod change it again.
+                override = msgspec.structs.replace(override, reason=NACOS_OVERRIDE_REASON, made_by="")
             return OverrideChange(ref, msgspec.structs.replace(override, enabled=None))
 
         await self._record_service.update_record(OverrideChange(ref, None), update_stored)
@@ -498,9 +511,11 @@ def _explain_settings_limit() -> Iterator[None]:
         raise
 
 
-def _get_current_pod() -> str:
-    identity = CURRENT_IDENTITY.get()
-    return identity.pod_uid if identity.role is Role.POD else ""
+def _has_pod_values(override: Override) -> bool:
+    """Return whether a Nacos pod has set the weight and metadata of its own override."""
+    if get_override_pod(override) in {"", NO_POD}:
+        return False
+    return override.pod_values or override_creator_role(override) in {POD_CREATOR, ANONYMOUS_CREATOR}
 
 
 def _format_override_author() -> str:

@@ -280,9 +280,11 @@ class Registry:
 
         If this replica does not know the registrant, it compares the client's address with the instance's.
         """
-        if registrant := self.catalog.find_registrant(lease, ref):
-            return registrant == client
-        return lease in self.catalog.leases.by_id and client.rpartition(" ")[2] == ref.ip
+        known = self.catalog.leases.by_id.get(lease)
+        held = known.find_entry(ref) if known is not None else None
+        if held is None:
+            return False
+        return held.registrant == client if held.registrant else client.rpartition(" ")[2] == ref.ip
 
     def record_author(self, service: ServiceKey, key: str, reason: EventReason) -> None:
         """Attribute an event, which has just occurred, to the current request's client on every replica."""

@@ -207,13 +207,8 @@ class Catalog:
         return instances[0] if instances else None
 
     def find_override(self, ref: EntryRef) -> Override | None:
-        """Return an instance's override, unless it was not written for the pod that now has the instance."""
+        """Return the stored override if it applies to the current instance."""
         return select_override(self.groups, ref, self.durable_records.overrides.get(ref))
-
-    def find_registrant(self, id_: LeaseId, ref: EntryRef) -> str:
-        lease = self.get_lease(id_)
-        lease_entry = lease.find_entry(ref) if lease is not None else None
-        return lease_entry.registrant if lease_entry is not None else ""
 
     def clean_up(self, now: float) -> None:
         finish_steps(self.clean_up_in_steps(now))

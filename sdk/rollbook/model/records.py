@@ -219,9 +219,10 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
         made_by: the role and name of the author, such as ``user:alice``, if known.
         made_at: the value of ``at`` when ``made_by`` was set. An older registry copies both fields into its
             own changes, so ``made_by`` is valid only if the two times are equal.
-        pod: the UID of the Nacos pod that the override was written for, or ``none`` if it must not apply to
-            any pod. The API does not return this field.
+        pod: the UID of the Nacos pod that the override was written for, or ``none`` if an anonymous client
+            wrote it from another address. The API omits this field and the next two.
         pod_at: the value of ``at`` when ``pod`` was set, which serves the same purpose as ``made_at``.
+        pod_values: whether that pod set the weight and metadata before the instance was taken offline.
     """
 
     enabled: bool | None = None
@@ -233,6 +234,7 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     made_at: float = 0.0
     pod: str = ""
     pod_at: float | None = None
+    pod_values: bool = False
 
 
 def check_override(override: Override, prefix: str = "") -> None:

@@ -99,7 +99,7 @@ class InstanceActions:
 
     async def open_online(self, request: PageRequest) -> Action:
         service, ref = read_instance(request)
-        override = self._records.overrides.get(ref)
+        override = self._registry.catalog.find_override(ref)
         if override is None:
             self._find_instance(ref)
         reason = (

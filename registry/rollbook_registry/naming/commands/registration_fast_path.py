@@ -143,11 +143,11 @@ class SingleEntryCommands:
         if self._ended_leases.removed_instances:
             self._ended_leases.removed_instances.pop(lease.id, None)
         instance = make_instance(lease_entry, alive=lease_entry.alive)
+        self._groups.add_merged_entry(lease_entry, instance)
         overrides, ref = self._durable_records.overrides, lease_entry.ref
-        if overrides and select_override(self._groups, ref, overrides.get(ref), pod=lease_entry.relayed_pod):
-            instance = self._durable_records.override_instance(key, instance)
+        if overrides and select_override(self._groups, ref, overrides.get(ref)):
+            instance = lease_entry.listed_alone = self._durable_records.override_instance(key, instance)
             if instance.metadata is not lease_entry.entry.metadata:
                 added = metadata_size(instance.metadata) - metadata_size(lease_entry.entry.metadata)
                 self._groups.exclude_override_size(group_key(ref), added)
-        self._groups.add_merged_entry(lease_entry, instance)
         return instance

@@ -28,7 +28,8 @@ class SupersededEntries:
     def remove_superseded_entries(self, lease: Lease, new_entries: Iterable[LeaseEntry], now: float) -> None:
         """Remove entries that an earlier, now disconnected process registered at the same endpoints.
 
-        Each replica does this for the leases that it owns.
+        Each replica does this for the leases that it owns. An unverified entry never supersedes a relayed
+        entry.
         """
         if not lease.kind.is_publisher:
             return

@@ -362,6 +362,10 @@ class PodRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaul
 
 
 def make_entry_record(lease_entry: LeaseEntry) -> EntryRecord:
+    # To keep snapshots small, include only the registrants that determine ownership.
+    registrant = lease_entry.registrant
+    if registrant and not (is_unverified(registrant, lease_entry.ref.ip) or lease_entry.relayed_pod):
+        registrant = ""
     return EntryRecord(
         entry=lease_entry.entry,
         order=lease_entry.order,
@@ -372,8 +376,7 @@ def make_entry_record(lease_entry: LeaseEntry) -> EntryRecord:
         failure=lease_entry.failure,
         proven=lease_entry.proven,
         silent=lease_entry.silent,
-        # Other registrants affect only audit events, so they are omitted to keep snapshots small.
-        registrant=lease_entry.registrant if lease_entry.is_unverified or lease_entry.relayed_pod else "",
+        registrant=registrant,
     )
 
 

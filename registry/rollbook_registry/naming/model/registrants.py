@@ -1,7 +1,7 @@
 """Identifies the *registrant* of an entry, which is the HTTP or Nacos client that registered it.
 
 An instance that a pod registers through its relay has no ``owner``, because it must keep the key and the
-behavior of a Nacos instance. Its registrant records the pod instead. The registrant is replicated and saved
+behavior of a Nacos instance. Its registrant records the pod instead. That record is replicated and saved
 with the entry, so every replica can protect the instance without the operator.
 
 A registrant has one of the following forms, or is empty if the client is unknown:

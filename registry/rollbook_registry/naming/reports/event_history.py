@@ -40,7 +40,7 @@ Replicas exchange authors as text, so this prefix is part of their protocol and 
 
 REMOVAL_REASONS: Final = {
     EventReason.DEREGISTERED: gettext_noop("its publisher deregistered it"),
-    EventReason.RELEASED: gettext_noop("its publisher shut down"),
+    EventReason.RELEASED: gettext_noop("its publisher released it or shut down"),
     EventReason.DETACHED: gettext_noop("its publisher disconnected without deregistering it"),
     EventReason.FORCED: gettext_noop("an administrator removed it"),
     EventReason.EXPIRED: gettext_noop("its heartbeats stopped"),

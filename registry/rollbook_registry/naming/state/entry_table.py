@@ -56,6 +56,9 @@ class EntryTable:
         old = lease.find_entry(entry.ref)
         interned = self._intern_entry(entry, old)
         lease_entry = self.make_lease_entry(lease, interned, interned.ref, old, now)
+        # The instance still belongs to its pod if a script in that pod registers it again without the relay.
+        if old is not None and registrant == entry.ip and old.relayed_pod:
+            registrant = old.registrant
         lease_entry.registrant = registrant
         self.store_entry(lease, lease_entry, old)
         if old is not None and old.silent:

@@ -82,11 +82,13 @@ class InstanceLists:
 
     def _adjust_merged(self, key: GroupKey, merged: ListedInstances) -> ListedInstances:
         records, groups = self._durable_records, self._groups
-        apply_overrides = records.apply_overrides if self._may_have_override(key) else _leave_unchanged
+        has_override = bool(records.overrides) and self._may_have_override(key)
         if groups.nacos_pods.by_address:
-            listed = follow_pod(groups, key, merged, apply_overrides)
+            listed = follow_pod(
+                groups, key, merged, records.apply_overrides if has_override else _leave_unchanged
+            )
         else:
-            listed = apply_overrides(merged)
+            listed = records.apply_overrides(merged) if has_override else merged
         had_override = groups.override_sizes and key in groups.override_sizes
         if had_override or (records.override_metadata_size and listed != merged):
             registered = follow_pod(groups, key, merged, _leave_unchanged)
@@ -95,8 +97,6 @@ class InstanceLists:
 
     def _may_have_override(self, key: GroupKey) -> bool:
         overrides = self._durable_records.overrides
-        if not overrides:
-            return False
         return isinstance(key, str) or select_override(self._groups, key, overrides.get(key)) is not None
 
     def update_service(

@@ -137,7 +137,7 @@ def _adopt_duplicates(groups: EntryGroups, uid: str, listed: ListedInstances) ->
     """Copy the metadata of hidden duplicates to the pod's instances, because Dubbo callers depend on it.
 
     If the application disables its own registration, the pod's instance is disabled too. An unverified
-    entry cannot disable it, and supplies the metadata only if there is no other duplicate.
+    entry cannot disable it, and supplies the metadata only if no verified duplicate exists.
     """
     endpoints = filter(None, map(groups.get, groups.list_pod_endpoints(uid)))
     registrations = [

@@ -4,8 +4,9 @@ An instance belongs to the pod that registered it through the relay (see ``model
 application bypasses the relay, the only evidence is the operator's report for the instance's address.
 
 These instances and their overrides are keyed by address, and Kubernetes reuses addresses. An override
-therefore records the pod that it was written for, and has no effect on any other pod. This rule uses only
-replicated state, so it does not depend on the order in which a replica learns about the pod and the override.
+therefore records the pod that it was written for, and does not apply to the next pod at the same
+address. This rule uses only replicated state, so it does not depend on the order in which a replica learns
+about the pod and the override.
 """
 
 from __future__ import annotations
@@ -22,14 +23,30 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.state.entry_groups import EntryGroups
 
 NO_POD: Final = "none"
-"""The value of ``Override.pod`` if the author is not allowed to change any pod's instance at that address."""
+"""Marks an override that an anonymous client wrote from another address."""
 
 
 def find_relayed_pod(groups: EntryGroups, ref: EntryRef) -> str:
     """Return the UID of the pod that registered an instance through its relay, or an empty string."""
     # The entry of an earlier pod at the same address may not have expired yet.
-    verified = [e for e in _list_registrations(groups, ref) if not e.is_unverified]
-    return max(verified, key=lambda e: (e.order, e.lease)).relayed_pod if verified else ""
+    relayed = [e for e in _list_registrations(groups, ref) if e.relayed_pod]
+    return max(relayed, key=lambda e: (e.order, e.lease)).relayed_pod if relayed else ""
+
+
+def find_current_pod(groups: EntryGroups, ref: EntryRef) -> str:
+    """Return the UID of the pod that has an instance's address, or an empty string if it is unknown."""
+    pod = groups.nacos_pods.find_pod_at(ref.ip)
+    # If the operator is down or the reported pod is stopping, a new pod may already have the address.
+    if pod is None or pod.report.silent or pod.is_stopping:
+        return find_relayed_pod(groups, ref)
+    return pod.uid
+
+
+def can_belong_to(groups: EntryGroups, ref: EntryRef, uid: str) -> bool:
+    """Return whether an instance belongs to a pod, as far as the registry knows, or is not registered."""
+    if current_pod := find_current_pod(groups, ref):
+        return current_pod == uid
+    return ref not in groups or ref.ip in groups.nacos_pods.list_addresses(uid)
 
 
 def is_outsider(groups: EntryGroups, client: str, ip: str) -> bool:
@@ -47,8 +64,8 @@ def is_protected_from(groups: EntryGroups, ref: EntryRef, client: str) -> bool:
     registrations = _list_registrations(groups, ref)
     if any(e.relayed_pod for e in registrations):
         return True
-    # An application that bypasses its relay through a proxy looks like an outsider, so let a client change
-    # an instance that nobody else has registered.
+    # An application that bypasses its relay through a proxy looks like an outsider, so allow a client that
+    # is the instance's only registrant.
     return ref.ip in groups.nacos_pods.by_address and {e.registrant for e in registrations} != {client}
 
 
@@ -61,7 +78,7 @@ def make_outsider_error(ip: str) -> Problem:
 
 
 def get_override_pod(override: Override) -> str:
-    """Return ``pod``, unless an older replica has copied it from an earlier version of the override."""
+    """Return the pod that an override was written for, unless an older registry has since changed it."""
     return override.pod if override.pod_at == override.at else ""
 
 
@@ -75,11 +92,14 @@ def select_override(
     intended_pod = get_override_pod(stored) if stored is not None else ""
     if not intended_pod:
         return stored
-    if current_pod := pod or find_relayed_pod(groups, ref):
-        return stored if current_pod == intended_pod else None
-    if intended_pod == NO_POD and ref.ip in groups.nacos_pods.by_address:
-        return stored if all(e.is_unverified for e in _list_registrations(groups, ref)) else None
-    return stored
+    if intended_pod != NO_POD:
+        is_for_instance = pod == intended_pod if pod else can_belong_to(groups, ref, intended_pod)
+        return stored if is_for_instance else None
+    if pod or find_relayed_pod(groups, ref):
+        return None
+    # If a pod bypasses its relay through a proxy, both its registration and its updates are unverified.
+    has_verified_entry = any(not e.is_unverified for e in _list_registrations(groups, ref))
+    return None if has_verified_entry and ref.ip in groups.nacos_pods.by_address else stored
 
 
 def _list_registrations(groups: EntryGroups, ref: EntryRef) -> list[LeaseEntry]:

@@ -53,7 +53,7 @@ ALL_NAMESPACES: Final = parameters.make_boolean_parameter(
     "all_namespaces", "Lists the overrides in all namespaces, ignoring `namespace`."
 )
 ONLY_PRESENT: Final = parameters.make_boolean_parameter(
-    "present", "Filters overrides by whether their instance is currently registered."
+    "present", "Filters overrides by whether they apply to a registered instance."
 )
 
 _OVERRIDE_NOT_EMPTY: Final = {
@@ -141,7 +141,10 @@ class OverridesApi:
         return await make_list_response("overrides", found)
 
     async def get_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """Get an instance's override."""
+        """Get an instance's override.
+
+        The override has no values if it was not written for the pod that now has the instance's address.
+        """
         self._record_service.check_records_known()
         ref = parameters.build_instance_ref(values)
         with_author = await request.can_see_authors()
@@ -154,7 +157,7 @@ class OverridesApi:
         Administrators, and users with an enforced role, can override an instance that is not registered yet.
 
         The override lasts until you delete it, you force-delete the instance, or the pod is gone. A
-        replacement pod has a different key, so it does not inherit the override.
+        replacement pod does not inherit the override.
 
         With `If-Match`, the override is replaced only if the current ETag matches. With `If-None-Match: *`,
         an existing record is never replaced.
@@ -226,8 +229,8 @@ class OverridesApi:
         override = self._records.overrides.get(ref)
         if override is None:
             raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
-        # Omit values that do not apply to the current pod, or a client that edits the override would write
-        # them back for that pod.
+        # Omit values that do not apply to the current pod. Otherwise, a client that edits the override would
+        # apply them to that pod.
         shown = _present_override(
             self._registry.catalog.find_override(ref) or Override(), with_author=with_author
         )
@@ -239,4 +242,6 @@ class OverridesApi:
 
 def _present_override(override: Override, *, with_author: bool) -> Override:
     author = get_override_author(override) if with_author else ""
-    return msgspec.structs.replace(override, made_by=author, made_at=0.0, pod="", pod_at=None)
+    return msgspec.structs.replace(
+        override, made_by=author, made_at=0.0, pod="", pod_at=None, pod_values=False
+    )

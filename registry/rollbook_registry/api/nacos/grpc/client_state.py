@@ -227,7 +227,7 @@ class NacosConnection:
         last_active_at: The monotonic time of the client's last message, in seconds.
         lease_id: The client's lease, or ``None`` until it registers an instance.
         published_entries: The client's instances, grouped by service.
-        registrant: The identity and address with which the client last registered an instance.
+        registrant: The identity and address of the client's latest instance request.
         config_listener: The client's configuration subscriptions.
         config_watcher: The client's fuzzy watches, or ``None`` if it has never started one.
         service_watcher: The equivalent of ``config_watcher`` for services.

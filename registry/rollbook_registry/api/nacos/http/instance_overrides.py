@@ -111,7 +111,7 @@ class InstanceOverrides:
             self._absent_since.pop(ref, None)
 
     def _is_instance_absent(self, ref: EntryRef) -> bool:
-        """Return whether an override's instance is gone, even if another pod now has the same endpoint."""
+        """Return whether the instance is gone or the override no longer applies to it."""
         catalog = self._registry.catalog
         return catalog.groups.get(group_key(ref)) is None or catalog.find_override(ref) is None
 

@@ -48,7 +48,7 @@ from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.naming.model.metadata_size import metadata_size
-from rollbook_registry.naming.model.registrants import POD_PREFIX, get_registrant_pod, is_unverified
+from rollbook_registry.naming.model.registrants import POD_PREFIX
 from rollbook_registry.naming.state.pod_ownership import (
     find_relayed_pod,
     is_protected_from,
@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.naming.model.leases import LeaseEntry
     from rollbook_registry.naming.model.record_kinds import Override
 
 log = structlog.get_logger("rollbook.nacos")
@@ -213,12 +214,7 @@ class InstanceHandlers:
             return
         if own := self._find_relayed_instances(request, ref):
             for each in own:
-                # The reason RELEASED keeps a gRPC connection from restoring the instance.
-                is_http = self._registry.catalog.find_registrant(http_lease_id(each), each).startswith(
-                    POD_PREFIX
-                )
-                reason = EventReason.DEREGISTERED if is_http else EventReason.RELEASED
-                await self._registry.deregister_everywhere(each, include_operators=False, reason=reason)
+                await self._deregister_relayed_instance(request, each)
             return
         registered = self._find_http_registration(ref)
         if registered is None:
@@ -242,12 +238,20 @@ class InstanceHandlers:
             note_effect()
             self._registry.record_author(ref.service_key, registered.key, EventReason.DEREGISTERED)
 
+    async def _deregister_relayed_instance(self, request: RequestContext, ref: EntryRef) -> None:
+        registrations = self._registry.catalog.registrations.find_registrations(ref, include_operators=False)
+        reason = EventReason.DEREGISTERED
+        if any(each.lease != http_lease_id(ref) for each in registrations):
+            self._reject_pod_instance(request, ref)
+            reason = EventReason.RELEASED  # keeps a gRPC connection from restoring the instance
+        await self._registry.deregister_everywhere(ref, include_operators=False, reason=reason)
+
     def _find_relayed_instances(self, request: RequestContext, ref: EntryRef) -> list[EntryRef]:
         """Return the instances that the client's own pod has registered at an endpoint through its relay."""
         is_pod = request.pod is not None and request.pod.is_restricted
         if not is_pod and unmap_ipv4(request.client_ip) != ref.ip:
             return []
-        candidates = [ref] if find_relayed_pod(self._groups, ref) else self._list_cluster_refs(ref)
+        candidates = [ref] if ref in self._groups else self._list_cluster_refs(ref)
         return [each for each in candidates if find_relayed_pod(self._groups, each)]
 
     # --- heartbeats ------------------------------------------------------------------------------------
@@ -295,31 +299,17 @@ class InstanceHandlers:
         a heartbeat that arrives within one heartbeat interval of a deregistration. It was probably already in
         flight, so it is acknowledged but ignored.
         """
-        if self._renew_lease(heartbeat.lease_id, heartbeat.ref, identity, address):
-            return True
-        elsewhere = self._find_http_registration(heartbeat.ref)
-        if elsewhere is not None and self._renew_lease(
-            http_lease_id(elsewhere), elsewhere, identity, address
-        ):
-            return True
-        return self._register_from_heartbeat(heartbeat, name_registrant(identity, address))
-
-    def _renew_lease(self, lease: LeaseId, ref: EntryRef, identity: ClientIdentity, address: str) -> bool:
-        registrant = self._registry.catalog.find_registrant(lease, ref)
-        if identity.pod_uid and identity.role is Role.POD:
-            # Someone else may have registered this endpoint while the pod had no instance. Treat that
-            # registration as missing, so that the application replaces it instead of keeping it alive.
-            is_other_pod = get_registrant_pod(registrant) not in {"", identity.pod_uid}
-            if is_other_pod or is_unverified(registrant, ref.ip):
-                return False
-        elif registrant.startswith(POD_PREFIX):
-            self._check_can_use_lease(lease, ref, name_registrant(identity, address))
-        try:
-            self._registry.record_http_heartbeat(lease, ref, term=0)
-        except Problem as problem:
-            if problem.code not in {"unknown_instance", "lease_ended"}:
-                raise
-            return False
+        lease = self._registry.catalog.get_lease(heartbeat.lease_id)
+        held = lease.find_entry(heartbeat.ref) if lease is not None else None
+        if held is None and (elsewhere := self._find_http_registration(heartbeat.ref)) is not None:
+            held = self._registry.catalog.leases.by_id[http_lease_id(elsewhere)].find_entry(elsewhere)
+        # Someone else may have registered a pod's endpoint while the pod had no instance. Treat that
+        # registration as missing, so that the application replaces it instead of keeping it alive.
+        if held is None or (identity.pod_uid and _is_foreign_to_pod(held, identity)):
+            return self._register_from_heartbeat(heartbeat, name_registrant(identity, address))
+        if held.registrant.startswith(POD_PREFIX):
+            self._check_can_use_lease(held.lease, held.ref, name_registrant(identity, address))
+        self._registry.record_http_heartbeat(held.lease, held.ref, term=0)
         self._heartbeat_counts["nacos", "heard"] += 1
         return True
 
@@ -644,7 +634,7 @@ class InstanceHandlers:
         return not is_protected_from(self._groups, ref, name_registrant(request.identity, request.client_ip))
 
     def _reject_pod_instance(self, request: RequestContext, ref: EntryRef) -> None:
-        """Reject a change at another pod's address, or to an instance that only the operator registered."""
+        """Reject a change to another pod's instance or to an instance that only the operator registered."""
         if not self._may_change(request, ref):
             raise NacosError(make_outsider_error(ref.ip).detail, status=403, code=NacosErrorCode.DENIED)
         found = self._instances_at_endpoint(ref)
@@ -680,6 +670,11 @@ def list_named_addresses(parameters: Parameters) -> list[str]:
     if text := parameters.get_text("beat"):
         addresses.append(_parse_json_parameter("beat", text, _BeatInfo).ip)
     return [normalize_ip(ip) for ip in addresses if ip]
+
+
+def _is_foreign_to_pod(held: LeaseEntry, identity: ClientIdentity) -> bool:
+    is_other_pod = held.relayed_pod not in {"", identity.pod_uid}
+    return identity.role is Role.POD and (is_other_pod or held.is_unverified)
 
 
 def _read_ref(parameters: Parameters) -> EntryRef:

@@ -17,6 +17,7 @@ from rollbook.model import Entry
 from rollbook.model.identifiers import ServiceKey
 from rollbook.protocol import GonePod
 from rollbook_cli.commands import main
+from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod_report
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.snapshots import secret_copy
 from rollbook_registry.naming.model.leases import LeaseKind
@@ -133,7 +134,8 @@ async def test_a_snapshot_that_does_not_fit_removes_the_outdated_copy(pods, monk
     assert not pods.secret
 
 
-async def test_five_thousand_pods_fit_into_the_secret(pods):
+@pytest.mark.parametrize("is_relayed", [False, True])
+async def test_five_thousand_pods_fit_into_the_secret(pods, is_relayed):
     """Pods compress poorly, because both the operator and a sidecar register them under random IDs."""
     rng, commands, now = random.Random(1), pods.registry.catalog.registrations, pods.registry.core.now()
     commands.attach_lease("operator", kind=LeaseKind.OPERATOR, term=0, epoch=1, holder=object(), now=now)
@@ -141,10 +143,11 @@ async def test_five_thousand_pods_fit_into_the_secret(pods):
         uid, lease = (str(uuid.UUID(int=rng.getrandbits(128))) for _ in range(2))
         service, ip = f"service-{rng.randrange(500)}", f"127.1.{rng.randrange(256)}.{rng.randrange(256)}"
         metadata = {"pod": f"{service}-{rng.getrandbits(24):x}", "node": f"node-{rng.randrange(200)}"}
-        entry = Entry(service=service, ip=ip, port=8080, owner=uid, metadata=metadata)
+        entry = Entry(service=service, ip=ip, port=8080, owner="" if is_relayed else uid, metadata=metadata)
         commands.attach_lease(lease, kind=LeaseKind.SESSION, term=0, holder=object(), now=now)
-        for publisher in (lease, "operator"):
-            commands.register_entries(publisher, [entry], now)
+        commands.register_entries(lease, [entry], now, registrant=f"pod:{uid} {ip}")
+        reported = make_pod_report(uid, ip, ReportedState.READY) if is_relayed else entry
+        commands.register_entries("operator", [reported], now)
     catalog = (await pods.replace()).catalog
     assert (catalog.lease_count, len(catalog.get_lease("operator").entries)) == (5001, 5000)
 
