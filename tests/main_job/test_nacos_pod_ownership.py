@@ -448,8 +448,24 @@ async def test_pod_can_update_its_instance_again_after_an_administrator_brings_i
     assert await own.relayed("PUT", weight="2") == 403
 
 
-async def test_script_cannot_deregister_an_instance_that_the_operator_also_registered(scene, own):
-    scene.operator.put(Entry(service="orders", namespace="shop", ip=own.ip, port=8080, owner=UID, ready=True))
+@pytest.mark.parametrize("is_reported", [True, False], ids=["reported", "operator down"])
+async def test_script_cannot_change_an_instance_that_the_sidecar_also_registered(scene, own, is_reported):
+    sidecar = await scene.registry.client(token=scene.token_file.read_text)
+    sidecar.put(Entry(service="orders", namespace="shop", ip=own.ip, port=8080, owner=UID))
+    await until(scene.instances)
+    if is_reported:
+        await scene.report_pod(own.ip)
+    await own.register("grpc")
+    assert [await own.relayed(method) for method in ("PUT", "DELETE")] == [403, 403]
+
+
+async def test_instance_stays_offline_when_the_operator_registers_the_same_port(scene, own):
     await scene.report_pod(own.ip)
     await own.register("grpc")
-    assert await own.relayed("DELETE") == 403
+    await scene.as_operator("POST", f"{NATIVE_PATH}/offline?namespace=shop")
+    scene.operator.put(Entry(service="orders", namespace="shop", ip=own.ip, port=8080, owner=UID, ready=True))
+    await until(lambda: UID in scene.registry.catalog.groups)
+    assert own.describe() == [(False, {})]
+    await scene.as_operator("POST", f"{NATIVE_PATH}:{UID}/online?namespace=shop")
+    assert own.describe() == [(True, {})]
+    assert not scene.registry.catalog.durable_records.overrides

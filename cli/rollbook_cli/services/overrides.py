@@ -27,7 +27,7 @@ from rollbook_cli.services.instance_selection import (
 )
 from rollbook_cli.services.metadata_and_check_options import change_metadata, metadata_option
 from rollbook_cli.services.missing_service_hints import print_hints
-from rollbook_cli.services.traffic_warnings import warn_before_offline
+from rollbook_cli.services.traffic_warnings import warn_before_offline, warn_if_still_disabled
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
 from rollbook_common.program.tables import format_table
@@ -81,12 +81,15 @@ async def enable_instance(api: ApiClient, service: str, which: str) -> None:
     INSTANCE is a pod name, pod UID, address, instance ID or instance key. The command clears only the offline
     flag, so an instance that was registered as disabled stays disabled.
     """
-    keys = await find_present_keys(api, service, which) or await _find_overridden_keys(api, service, which)
+    present = await find_present_keys(api, service, which)
+    keys = present or await _find_overridden_keys(api, service, which)
     if not keys:
         raise click.ClickException(await describe_missing_instance(api, service, which))
     for key in keys:
         await api.send_json("POST", f"{instance_url_path(service, key)}/online", type(None))
         click.echo(f"Instance {key} of service {service} is no longer marked offline")
+    if present:
+        await warn_if_still_disabled(api, service, present)
 
 
 @api_command("get")

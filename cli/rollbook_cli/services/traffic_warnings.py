@@ -93,6 +93,16 @@ async def warn_before_offline(api: ApiClient, service: str, keys: Collection[str
     await warn_of_temporary_records(api, "the override")
 
 
+async def warn_if_still_disabled(api: ApiClient, service: str, keys: Collection[str]) -> None:
+    async with _optional_check("whether the instance is enabled"):
+        for instance in (await api.fetch_json(service_url_path(service), ServiceList)).instances:
+            if instance.key in keys and not instance.enabled:
+                _warn(
+                    f"instance {instance.key} still receives no traffic, because it was registered as "
+                    "disabled or its pod is stopping. Run `rollbook explain` for details."
+                )
+
+
 async def _warn_of_last_instance(api: ApiClient, service: str, keys: Collection[str]) -> None:
     """Warn if taking instances offline leaves no healthy instance, or shifts their traffic to a canary."""
     async with _optional_check(f"whether service {service} has other instances"):

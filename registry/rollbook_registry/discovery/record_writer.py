@@ -349,7 +349,14 @@ class RecordWriter:
 
     async def bring_online(self, ref: EntryRef) -> None:
         """Stop overriding ``enabled``, and keep the rest of the override."""
+        # A pod's instance is also offline if its application's own registration of that port is offline.
+        for duplicate in self._catalog.groups.list_pod_endpoints(ref.owner):
+            is_same_port = (duplicate.service_key, duplicate.port) == (ref.service_key, ref.port)
+            if is_same_port and duplicate in self._records.overrides:
+                await self._clear_enabled(duplicate)
+        await self._clear_enabled(ref)
 
+    async def _clear_enabled(self, ref: EntryRef) -> None:
         def update_stored(stored: OverrideChange) -> OverrideChange | None:
             override = stored.override
             self.check_may_override(ref, override, only_enabled=True)

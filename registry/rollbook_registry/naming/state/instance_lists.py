@@ -85,13 +85,17 @@ class InstanceLists:
         has_override = bool(records.overrides) and self._may_have_override(key)
         if groups.nacos_pods.by_address:
             listed = follow_pod(
-                groups, key, merged, records.apply_overrides if has_override else _leave_unchanged
+                groups,
+                key,
+                merged,
+                records.apply_overrides if has_override else _leave_unchanged,
+                records.overrides,
             )
         else:
             listed = records.apply_overrides(merged) if has_override else merged
         had_override = groups.override_sizes and key in groups.override_sizes
         if had_override or (records.override_metadata_size and listed != merged):
-            registered = follow_pod(groups, key, merged, _leave_unchanged)
+            registered = follow_pod(groups, key, merged, _leave_unchanged, {})
             groups.exclude_override_size(key, _measure_metadata(listed) - _measure_metadata(registered))
         return listed
 

@@ -95,6 +95,11 @@ async def test_an_instance_is_taken_offline_and_brought_online(registry):
     assert "offline" not in await output_of(registry, "show", "orders")
 
 
+async def test_online_warns_if_the_instance_was_registered_as_disabled(registry):
+    await registry.request("POST", INSTANCES, json=BODY | {"enabled": False})
+    assert "still receives no traffic" in await output_of(registry, "online", "orders", KEY)
+
+
 async def test_a_mistyped_instance_is_neither_taken_offline_nor_brought_online(registry):
     speaker = await registry.open_raw_session()
     await speaker.attach()

@@ -638,6 +638,9 @@ class InstanceHandlers:
         if not self._may_change(request, ref):
             raise NacosError(make_outsider_error(ref.ip).detail, status=403, code=NacosErrorCode.DENIED)
         found = self._instances_at_endpoint(ref)
+        # Until the operator reports a pod, its sidecar's instance and its application's instance both appear.
+        if relayed_pod := find_relayed_pod(self._groups, ref):
+            found = [instance for instance in found if instance.owner == relayed_pod] or found
         if found and all(instance.owner for instance in found):
             raise NacosError(
                 f"instance {ref.ip}:{ref.port} of {grouped_service_name(ref.service_key)} belongs to pod "
