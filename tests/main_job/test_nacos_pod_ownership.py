@@ -469,3 +469,21 @@ async def test_instance_stays_offline_when_the_operator_registers_the_same_port(
     await scene.as_operator("POST", f"{NATIVE_PATH}:{UID}/online?namespace=shop")
     assert own.describe() == [(True, {})]
     assert not scene.registry.catalog.durable_records.overrides
+
+
+@pytest.mark.parametrize(("method", "undo"), [("POST", "online"), ("DELETE", "override")])
+async def test_instance_stays_offline_when_the_operator_withdraws_the_same_port(scene, own, method, undo):
+    entry = Entry(
+        service="orders", namespace="shop", ip=own.ip, port=8080, cluster="a", owner=UID, ready=True
+    )
+    path = f"/services/orders/instances/{entry.ref.key}"
+    scene.operator.put(entry)
+    await scene.report_pod(own.ip)
+    await own.register("grpc")
+    await scene.as_operator("POST", f"{path}/offline?namespace=shop")
+    scene.operator.remove(entry.ref)
+    await until(lambda: UID not in scene.registry.catalog.groups)
+    assert own.describe() == [(False, {})]
+    await scene.as_operator(method, f"{path}/{undo}?namespace=shop")
+    assert own.describe() == [(True, {})]
+    assert not scene.registry.catalog.durable_records.overrides

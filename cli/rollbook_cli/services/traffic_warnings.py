@@ -99,7 +99,8 @@ async def warn_if_still_disabled(api: ApiClient, service: str, keys: Collection[
             if instance.key in keys and not instance.enabled:
                 _warn(
                     f"instance {instance.key} still receives no traffic, because it was registered as "
-                    "disabled or its pod is stopping. Run `rollbook explain` for details."
+                    "disabled or its pod is stopping. To enable an instance that was registered as "
+                    "disabled, run `rollbook override set` with --enabled."
                 )
 
 

@@ -56,7 +56,7 @@ from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondi
 from rollbook_registry.storage.dry_run import is_dry_run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterator
 
     from rollbook.model import Entry, EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
@@ -310,7 +310,8 @@ class RecordWriter:
     ) -> None:
         stamped = self._authorize_and_stamp(ref, self._records.overrides.get(ref), override)
         self._check_pod_not_ended(ref)
-        await self._commit(OverrideChange(ref, stamped), precondition)
+        async with self._updating_duplicates(ref):
+            await self._commit(OverrideChange(ref, stamped), precondition)
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
         self._check_pod_not_ended(ref)
@@ -319,7 +320,8 @@ class RecordWriter:
             wanted = update(self.select_override(ref, stored.override) or Override())
             return OverrideChange(ref, self._authorize_and_stamp(ref, stored.override, wanted))
 
-        await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+        async with self._updating_duplicates(ref):
+            await self._record_service.update_record(OverrideChange(ref, None), update_stored)
 
     def _authorize_and_stamp(self, ref: EntryRef, stored: Override | None, wanted: Override) -> Override:
         before = self.select_override(ref, stored) or Override()
@@ -349,12 +351,32 @@ class RecordWriter:
 
     async def bring_online(self, ref: EntryRef) -> None:
         """Stop overriding ``enabled``, and keep the rest of the override."""
-        # A pod's instance is also offline if its application's own registration of that port is offline.
-        for duplicate in self._catalog.groups.list_pod_endpoints(ref.owner):
-            is_same_port = (duplicate.service_key, duplicate.port) == (ref.service_key, ref.port)
-            if is_same_port and duplicate in self._records.overrides:
-                await self._clear_enabled(duplicate)
+        await self._set_duplicates_offline(ref, is_offline=False)
         await self._clear_enabled(ref)
+
+    @contextlib.asynccontextmanager
+    async def _updating_duplicates(self, ref: EntryRef) -> AsyncIterator[None]:
+        """Enclose a write of an override, and pass any change of its offline state on to the duplicates."""
+        was_offline = self._records.overrides.get(ref, Override()).enabled is False
+        yield
+        is_offline = self._records.overrides.get(ref, Override()).enabled is False
+        if is_offline != was_offline:
+            await self._set_duplicates_offline(ref, is_offline=is_offline)
+
+    async def _set_duplicates_offline(self, ref: EntryRef, *, is_offline: bool) -> None:
+        """Change the instances that a pod's application has registered for the same service and port.
+
+        They have different keys, and they take the place of the pod's instance if the operator withdraws it.
+        """
+        for duplicate in self._catalog.groups.list_pod_endpoints(ref.owner):
+            if (duplicate.service_key, duplicate.port) != (ref.service_key, ref.port):
+                continue
+            if is_offline:
+                await self.update_override(
+                    duplicate, lambda known: msgspec.structs.replace(known, enabled=False)
+                )
+            elif self._records.overrides.get(duplicate, Override()).enabled is False:
+                await self._clear_enabled(duplicate)
 
     async def _clear_enabled(self, ref: EntryRef) -> None:
         def update_stored(stored: OverrideChange) -> OverrideChange | None:
@@ -373,7 +395,8 @@ class RecordWriter:
 
     async def delete_override(self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL) -> None:
         self.check_may_override(ref, self._records.overrides.get(ref))
-        await self._commit(OverrideChange(ref, None), precondition)
+        async with self._updating_duplicates(ref):
+            await self._commit(OverrideChange(ref, None), precondition)
 
     async def delete_override_if(self, ref: EntryRef, *, condition: Callable[[Override], bool]) -> bool:
         """Delete the stored override if it satisfies ``condition``. Return whether it was deleted."""
