@@ -11,7 +11,6 @@ import contextlib
 import json
 import time
 
-import aiohttp
 import pytest
 from structlog.testing import capture_logs
 from tests.support.nacos.grpc_client import connected
@@ -20,6 +19,7 @@ from tests.support.nacos.relay_scene import (
     INSTANCE_PATH,
     ORDERS,
     UID,
+    OwnInstance,
     Scene,
     register,
 )
@@ -47,43 +47,6 @@ each_protocol = pytest.mark.parametrize("protocol", ["grpc", "http"])
 async def scene(launcher, tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         yield Scene(launcher, stack, tmp_path)
-
-
-class OwnInstance:
-    """Sends Nacos HTTP requests about the instance at 127.0.0.7, and returns their statuses."""
-
-    ip = "127.0.0.7"
-
-    def __init__(self, scene):
-        self.scene = scene
-        self.parameters = {"serviceName": "orders", "namespaceId": "shop", "ip": self.ip, "port": "8080"}
-
-    async def relayed(self, method, suffix="", **parameters):
-        return (await self.scene.http(method, INSTANCE_PATH + suffix, **self.parameters | parameters))[0]
-
-    async def direct(self, method, suffix="", *, source=ip, **parameters):
-        connector = aiohttp.TCPConnector(local_addr=(source, 0), ssl=self.scene.registry.tls)
-        async with aiohttp.ClientSession(connector=connector) as http:
-            url = self.scene.registry.url + INSTANCE_PATH + suffix
-            return (await http.request(method, url, params=self.parameters | parameters)).status
-
-    def describe(self):
-        instances = self.scene.registry.catalog.get_service(ORDERS).instances.values()
-        return [(instance.enabled, instance.metadata) for instance in instances if instance.ip == self.ip]
-
-    async def register(self, protocol):
-        if protocol == "grpc":
-            self.client = await self.scene.connect()
-            assert await register(self.client, ip=self.ip) == 0
-        else:
-            assert await self.relayed("POST") == 200
-
-    async def replace_pod(self):
-        """Start a pod with the same name and address, while the old pod's instance has not yet expired."""
-        await self.scene.sidecar.end()
-        self.scene.token_file.write_text(self.scene.key.token(uid="successor"))
-        self.scene.create_pod(self.ip, uid="successor")
-        await self.scene.start_sidecar(IP=self.ip, OWNER="successor")
 
 
 @pytest.fixture
@@ -457,33 +420,3 @@ async def test_script_cannot_change_an_instance_that_the_sidecar_also_registered
         await scene.report_pod(own.ip)
     await own.register("grpc")
     assert [await own.relayed(method) for method in ("PUT", "DELETE")] == [403, 403]
-
-
-async def test_instance_stays_offline_when_the_operator_registers_the_same_port(scene, own):
-    await scene.report_pod(own.ip)
-    await own.register("grpc")
-    await scene.as_operator("POST", f"{NATIVE_PATH}/offline?namespace=shop")
-    scene.operator.put(Entry(service="orders", namespace="shop", ip=own.ip, port=8080, owner=UID, ready=True))
-    await until(lambda: UID in scene.registry.catalog.groups)
-    assert own.describe() == [(False, {})]
-    await scene.as_operator("POST", f"{NATIVE_PATH}:{UID}/online?namespace=shop")
-    assert own.describe() == [(True, {})]
-    assert not scene.registry.catalog.durable_records.overrides
-
-
-@pytest.mark.parametrize(("method", "undo"), [("POST", "online"), ("DELETE", "override")])
-async def test_instance_stays_offline_when_the_operator_withdraws_the_same_port(scene, own, method, undo):
-    entry = Entry(
-        service="orders", namespace="shop", ip=own.ip, port=8080, cluster="a", owner=UID, ready=True
-    )
-    path = f"/services/orders/instances/{entry.ref.key}"
-    scene.operator.put(entry)
-    await scene.report_pod(own.ip)
-    await own.register("grpc")
-    await scene.as_operator("POST", f"{path}/offline?namespace=shop")
-    scene.operator.remove(entry.ref)
-    await until(lambda: UID not in scene.registry.catalog.groups)
-    assert own.describe() == [(False, {})]
-    await scene.as_operator(method, f"{path}/{undo}?namespace=shop")
-    assert own.describe() == [(True, {})]
-    assert not scene.registry.catalog.durable_records.overrides

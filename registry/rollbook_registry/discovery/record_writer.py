@@ -42,6 +42,7 @@ from rollbook_registry.naming.reports.record_creators import (
     has_administrator_values,
     override_creator_role,
 )
+from rollbook_registry.naming.state.effective_overrides import list_offline_counterparts
 from rollbook_registry.naming.state.pod_ownership import (
     NO_POD,
     can_belong_to,
@@ -56,7 +57,7 @@ from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondi
 from rollbook_registry.storage.dry_run import is_dry_run
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
+    from collections.abc import Callable, Iterator
 
     from rollbook.model import Entry, EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
@@ -264,14 +265,22 @@ class RecordWriter:
         self, ref: EntryRef, stored: Override | None, *, only_enabled: bool = False
     ) -> None:
         self._check_may_change(self.find_persistent_instance(ref))
-        current = self.select_override(ref, stored)
+        current, counterparts = self.select_override(ref, stored), self._list_offline_counterparts(ref)
         # A pod's override stays protected while its instance is not registered, such as during a restart.
         is_for_pod = current is not None and get_override_pod(current) not in {"", NO_POD}
-        if is_for_pod and self._choose_override_pod(ref) == NO_POD:
+        if (is_for_pod or counterparts) and self._choose_override_pod(ref) == NO_POD:
             raise make_outsider_error(ref.ip)
+        identity, roles = CURRENT_IDENTITY.get(), self._service_roles
         permissions.check_can_change_override(
-            CURRENT_IDENTITY.get(), ref, current, service_roles=self._service_roles, only_enabled=only_enabled
+            identity, ref, current, service_roles=roles, only_enabled=only_enabled
         )
+        for other in counterparts:
+            permissions.check_can_change_override(
+                identity, ref, self._records.overrides[other], service_roles=roles, only_enabled=True
+            )
+
+    def _list_offline_counterparts(self, ref: EntryRef) -> list[EntryRef]:
+        return list_offline_counterparts(self._catalog.groups, self._records, ref)
 
     def check_native_override(self, ref: EntryRef, wanted: Override) -> None:
         """Limit the overrides that pods and users create. Unlike Nacos updates, these do not expire."""
@@ -310,8 +319,9 @@ class RecordWriter:
     ) -> None:
         stamped = self._authorize_and_stamp(ref, self._records.overrides.get(ref), override)
         self._check_pod_not_ended(ref)
-        async with self._updating_duplicates(ref):
-            await self._commit(OverrideChange(ref, stamped), precondition)
+        await self._commit(OverrideChange(ref, stamped), precondition)
+        if override.enabled:
+            await self._bring_counterparts_online(ref)
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
         self._check_pod_not_ended(ref)
@@ -320,8 +330,10 @@ class RecordWriter:
             wanted = update(self.select_override(ref, stored.override) or Override())
             return OverrideChange(ref, self._authorize_and_stamp(ref, stored.override, wanted))
 
-        async with self._updating_duplicates(ref):
-            await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+        await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+        # A partial update that would leave an offline instance offline does not affect its counterparts.
+        if self._list_offline_counterparts(ref) and update(Override(enabled=False)).enabled:
+            await self._bring_counterparts_online(ref)
 
     def _authorize_and_stamp(self, ref: EntryRef, stored: Override | None, wanted: Override) -> Override:
         before = self.select_override(ref, stored) or Override()
@@ -351,32 +363,12 @@ class RecordWriter:
 
     async def bring_online(self, ref: EntryRef) -> None:
         """Stop overriding ``enabled``, and keep the rest of the override."""
-        await self._set_duplicates_offline(ref, is_offline=False)
         await self._clear_enabled(ref)
+        await self._bring_counterparts_online(ref)
 
-    @contextlib.asynccontextmanager
-    async def _updating_duplicates(self, ref: EntryRef) -> AsyncIterator[None]:
-        """Enclose a write of an override, and pass any change of its offline state on to the duplicates."""
-        was_offline = self._records.overrides.get(ref, Override()).enabled is False
-        yield
-        is_offline = self._records.overrides.get(ref, Override()).enabled is False
-        if is_offline != was_offline:
-            await self._set_duplicates_offline(ref, is_offline=is_offline)
-
-    async def _set_duplicates_offline(self, ref: EntryRef, *, is_offline: bool) -> None:
-        """Change the instances that a pod's application has registered for the same service and port.
-
-        They have different keys, and they take the place of the pod's instance if the operator withdraws it.
-        """
-        for duplicate in self._catalog.groups.list_pod_endpoints(ref.owner):
-            if (duplicate.service_key, duplicate.port) != (ref.service_key, ref.port):
-                continue
-            if is_offline:
-                await self.update_override(
-                    duplicate, lambda known: msgspec.structs.replace(known, enabled=False)
-                )
-            elif self._records.overrides.get(duplicate, Override()).enabled is False:
-                await self._clear_enabled(duplicate)
+    async def _bring_counterparts_online(self, ref: EntryRef) -> None:
+        for other in self._list_offline_counterparts(ref):
+            await self._clear_enabled(other)
 
     async def _clear_enabled(self, ref: EntryRef) -> None:
         def update_stored(stored: OverrideChange) -> OverrideChange | None:
@@ -395,8 +387,10 @@ class RecordWriter:
 
     async def delete_override(self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL) -> None:
         self.check_may_override(ref, self._records.overrides.get(ref))
-        async with self._updating_duplicates(ref):
-            await self._commit(OverrideChange(ref, None), precondition)
+        was_offline = self._records.overrides.get(ref, Override()).enabled is False
+        await self._commit(OverrideChange(ref, None), precondition)
+        if was_offline:
+            await self._bring_counterparts_online(ref)
 
     async def delete_override_if(self, ref: EntryRef, *, condition: Callable[[Override], bool]) -> bool:
         """Delete the stored override if it satisfies ``condition``. Return whether it was deleted."""

@@ -24,13 +24,13 @@ from rollbook_registry.naming.model.overloads import OverloadHistory
 from rollbook_registry.naming.model.services import ServiceIndex
 from rollbook_registry.naming.quotas import QuotaChecks, Quotas
 from rollbook_registry.naming.state.durable_records import DurableRecords
+from rollbook_registry.naming.state.effective_overrides import find_override
 from rollbook_registry.naming.state.ended_leases import EndedLeases
 from rollbook_registry.naming.state.entry_groups import EntryGroups
 from rollbook_registry.naming.state.entry_table import EntryTable
 from rollbook_registry.naming.state.instance_lists import InstanceLists
 from rollbook_registry.naming.state.lease_table import LeaseTable
 from rollbook_registry.naming.state.pending_writes import PendingWrites
-from rollbook_registry.naming.state.pod_ownership import select_override
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -207,8 +207,7 @@ class Catalog:
         return instances[0] if instances else None
 
     def find_override(self, ref: EntryRef) -> Override | None:
-        """Return the stored override if it applies to the current instance."""
-        return select_override(self.groups, ref, self.durable_records.overrides.get(ref))
+        return find_override(self.groups, self.durable_records, ref)
 
     def clean_up(self, now: float) -> None:
         finish_steps(self.clean_up_in_steps(now))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+import aiohttp
 import msgspec
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.nacos.grpc_client import connected
@@ -130,3 +131,40 @@ def connect_from(ip, monkeypatch):
     """Make relayed connections appear to come from ``ip``, and do not treat loopback as a mesh proxy."""
     monkeypatch.setattr(relay_server, "unmap_ipv4", lambda _: ip)
     monkeypatch.setattr(relayed_pods, "is_loopback_host", lambda _: False)
+
+
+class OwnInstance:
+    """Sends Nacos HTTP requests about the instance at 127.0.0.7, and returns their statuses."""
+
+    ip = "127.0.0.7"
+
+    def __init__(self, scene):
+        self.scene = scene
+        self.parameters = {"serviceName": "orders", "namespaceId": "shop", "ip": self.ip, "port": "8080"}
+
+    async def relayed(self, method, suffix="", **parameters):
+        return (await self.scene.http(method, INSTANCE_PATH + suffix, **self.parameters | parameters))[0]
+
+    async def direct(self, method, suffix="", *, source=ip, **parameters):
+        connector = aiohttp.TCPConnector(local_addr=(source, 0), ssl=self.scene.registry.tls)
+        async with aiohttp.ClientSession(connector=connector) as http:
+            url = self.scene.registry.url + INSTANCE_PATH + suffix
+            return (await http.request(method, url, params=self.parameters | parameters)).status
+
+    def describe(self):
+        instances = self.scene.registry.catalog.get_service(ORDERS).instances.values()
+        return [(instance.enabled, instance.metadata) for instance in instances if instance.ip == self.ip]
+
+    async def register(self, protocol):
+        if protocol == "grpc":
+            self.client = await self.scene.connect()
+            assert await register(self.client, ip=self.ip) == 0
+        else:
+            assert await self.relayed("POST") == 200
+
+    async def replace_pod(self):
+        """Start a pod with the same name and address, while the old pod's instance has not yet expired."""
+        await self.scene.sidecar.end()
+        self.scene.token_file.write_text(self.scene.key.token(uid="successor"))
+        self.scene.create_pod(self.ip, uid="successor")
+        await self.scene.start_sidecar(IP=self.ip, OWNER="successor")

@@ -8,10 +8,9 @@ import msgspec
 
 from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason
 from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, Lease, LeaseEntry, LeaseKind
-from rollbook_registry.naming.model.metadata_size import override_size, settings_size
+from rollbook_registry.naming.model.metadata_size import settings_size
 from rollbook_registry.naming.model.record_kinds import (
     NAMESPACES,
-    OVERRIDES,
     CatalogChange,
     NamespaceChange,
     Override,
@@ -19,6 +18,7 @@ from rollbook_registry.naming.model.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
+from rollbook_registry.naming.state.effective_overrides import list_counterpart_groups
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -82,12 +82,14 @@ class RecordCommands:
             self._instance_lists.publish_settings(key, now)
 
     def _apply_override(self, ref: EntryRef, override: Override | None) -> None:
-        previous = self._durable_records.set_record(OVERRIDES, ref, override)
-        self._durable_records.override_metadata_size += override_size(override) - override_size(previous)
+        previous = self._durable_records.set_override(ref, override)
         if previous != override:
             reason = EventReason.OVERRIDE_LIFTED if override is None else EventReason.OVERRIDDEN
             self._events.append(EntryEvent(ref.service_key, ref, PERSISTENT_LEASE_ID, reason))
             self._groups.schedule_merge(ref)
+            for each in (previous, override):
+                counterparts = list_counterpart_groups(self._groups, ref, each)
+                self._groups.pending_merges.update(dict.fromkeys(counterparts))
 
     def _apply_persistent_instance(
         self, ref: EntryRef, definition: PersistentInstance | None, now: float

@@ -27,11 +27,12 @@ from rollbook_registry.naming.model.leases import (
 )
 from rollbook_registry.naming.model.merge import ListedInstance, group_key, make_instance
 from rollbook_registry.naming.model.metadata_size import metadata_size
-from rollbook_registry.naming.state.pod_ownership import select_override
+from rollbook_registry.naming.model.overrides import apply_override
+from rollbook_registry.naming.state.effective_overrides import find_override
 
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef, Instance
-    from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.model.services import ServiceIndex
     from rollbook_registry.naming.state.durable_records import DurableRecords
     from rollbook_registry.naming.state.ended_leases import EndedLeases
@@ -79,7 +80,7 @@ class SingleEntryCommands:
         key, services = entry.service_key, self._services
         lease_entry = self._entries.make_lease_entry(lease, entry, ref, None, now)
         lease_entry.registrant = registrant
-        put = (self._store_single_entry(lease, lease_entry, key),)
+        put = (self._store_single_entry(lease, lease_entry),)
         service = services.get(key) or services.add_service(key)
         version = self._instance_lists.last_version = self._instance_lists.last_version + 1
         deadline = now + lease_entry.silence_limit
@@ -129,11 +130,11 @@ class SingleEntryCommands:
         lease_entry = self._entries.entry_from_record(lease, record, None, now)
         key = ref.service_key
         self._instance_lists.new_groups[ref] = (
-            ListedInstance(key, self._store_single_entry(lease, lease_entry, key)),
+            ListedInstance(key, self._store_single_entry(lease, lease_entry)),
         )
         self._entries.emit_entry_event(lease_entry, new_reason)
 
-    def _store_single_entry(self, lease: Lease, lease_entry: LeaseEntry, key: ServiceKey) -> Instance:
+    def _store_single_entry(self, lease: Lease, lease_entry: LeaseEntry) -> Instance:
         """Store the entry as ``EntryTable.store_entry`` would, and return the instance for its service."""
         lease.put_entry(lease_entry)
         if lease_entry.silent:
@@ -144,9 +145,9 @@ class SingleEntryCommands:
             self._ended_leases.removed_instances.pop(lease.id, None)
         instance = make_instance(lease_entry, alive=lease_entry.alive)
         self._groups.add_merged_entry(lease_entry, instance)
-        overrides, ref = self._durable_records.overrides, lease_entry.ref
-        if overrides and select_override(self._groups, ref, overrides.get(ref)):
-            instance = lease_entry.listed_alone = self._durable_records.override_instance(key, instance)
+        records, ref = self._durable_records, lease_entry.ref
+        if records.overrides and (override := find_override(self._groups, records, ref)):
+            instance = lease_entry.listed_alone = apply_override(instance, override)
             if instance.metadata is not lease_entry.entry.metadata:
                 added = metadata_size(instance.metadata) - metadata_size(lease_entry.entry.metadata)
                 self._groups.exclude_override_size(group_key(ref), added)

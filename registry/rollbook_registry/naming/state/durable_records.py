@@ -12,20 +12,19 @@ import msgspec
 
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS, ProxySettings
-from rollbook_registry.naming.model.merge import ListedInstance
-from rollbook_registry.naming.model.overrides import apply_override, instance_ref
+from rollbook_registry.naming.model.metadata_size import override_size
 from rollbook_registry.naming.model.record_kinds import (
     NAMESPACES,
     OVERRIDES,
     PERSISTENT_INSTANCES,
     SERVICE_SETTINGS,
 )
+from rollbook_registry.naming.state.pod_ownership import get_offline_pod
 
 if TYPE_CHECKING:
-    from rollbook.model import EntryRef, Instance
+    from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import ServiceSettings
-    from rollbook_registry.naming.model.merge import ListedInstances
+    from rollbook.model.records import Override, ServiceSettings
     from rollbook_registry.storage.core.record_kind import KeyT, RecordKind, RecordT
 
 
@@ -50,6 +49,8 @@ class DurableRecords:
         self.overrides = self.of_kind(OVERRIDES)
         self.service_settings = self.of_kind(SERVICE_SETTINGS)
         self.namespaces = self.of_kind(NAMESPACES)
+        self.offline_ports: dict[tuple[str, ServiceKey, int], set[EntryRef]] = {}
+        """The overrides that take the instances of pods offline, indexed by pod UID, service, and port."""
         self.service_metadata_size = 0
         """Total size of the metadata of all services, in bytes."""
         self.override_metadata_size = 0
@@ -83,16 +84,18 @@ class DurableRecords:
             records[key] = record
         return previous
 
-    def apply_overrides(self, listed: ListedInstances) -> ListedInstances:
-        if not self.overrides:
-            return listed
-        return tuple(
-            ListedInstance(one.service, self.override_instance(one.service, one.instance)) for one in listed
-        )
-
-    def override_instance(self, service: ServiceKey, instance: Instance) -> Instance:
-        override = self.overrides.get(instance_ref(service, instance))
-        return instance if override is None else apply_override(instance, override)
+    def set_override(self, ref: EntryRef, override: Override | None) -> Override | None:
+        """Store or delete an override, update the index and the total size, and return the old override."""
+        previous = self.set_record(OVERRIDES, ref, override)
+        self.override_metadata_size += override_size(override) - override_size(previous)
+        if pod := get_offline_pod(ref, previous):
+            port = (pod, ref.service_key, ref.port)
+            self.offline_ports[port].remove(ref)
+            if not self.offline_ports[port]:
+                del self.offline_ports[port]
+        if pod := get_offline_pod(ref, override):
+            self.offline_ports.setdefault((pod, ref.service_key, ref.port), set()).add(ref)
+        return previous
 
     def settings_for_instance(self, ref: EntryRef) -> ServiceSettings | None:
         """Return the service's settings, using the instance cluster's health check if it defines one."""

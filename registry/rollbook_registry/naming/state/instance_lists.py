@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from rollbook_registry.naming.model.events import Event, ServiceChanged, ServiceRemoved
 from rollbook_registry.naming.model.metadata_size import metadata_size
+from rollbook_registry.naming.state.effective_overrides import apply_overrides
 from rollbook_registry.naming.state.pod_instances import follow_pod
-from rollbook_registry.naming.state.pod_ownership import select_override
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -82,26 +82,19 @@ class InstanceLists:
 
     def _adjust_merged(self, key: GroupKey, merged: ListedInstances) -> ListedInstances:
         records, groups = self._durable_records, self._groups
-        has_override = bool(records.overrides) and self._may_have_override(key)
         if groups.nacos_pods.by_address:
-            listed = follow_pod(
-                groups,
-                key,
-                merged,
-                records.apply_overrides if has_override else _leave_unchanged,
-                records.overrides,
-            )
+            listed = follow_pod(groups, key, merged, self._apply_overrides)
         else:
-            listed = records.apply_overrides(merged) if has_override else merged
+            listed = self._apply_overrides(merged) if records.overrides else merged
         had_override = groups.override_sizes and key in groups.override_sizes
         if had_override or (records.override_metadata_size and listed != merged):
-            registered = follow_pod(groups, key, merged, _leave_unchanged, {})
+            registered = follow_pod(groups, key, merged, _leave_unchanged)
             groups.exclude_override_size(key, _measure_metadata(listed) - _measure_metadata(registered))
         return listed
 
-    def _may_have_override(self, key: GroupKey) -> bool:
-        overrides = self._durable_records.overrides
-        return isinstance(key, str) or select_override(self._groups, key, overrides.get(key)) is not None
+    def _apply_overrides(self, listed: ListedInstances) -> ListedInstances:
+        records = self._durable_records
+        return apply_overrides(self._groups, records, listed) if records.overrides else listed
 
     def update_service(
         self, service_key: ServiceKey, put: Sequence[Instance], drop: Sequence[InstanceKey], now: float

@@ -23,13 +23,11 @@ from rollbook_registry.naming.model.merge import (
     separate_unverified,
 )
 from rollbook_registry.naming.model.pod_report_rules import NacosPod, PodRule
-from rollbook_registry.naming.state.pod_ownership import get_override_pod
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
     from rollbook.model import EntryRef
-    from rollbook.model.records import Override
     from rollbook_registry.naming.state.entry_groups import EntryGroups
 
 
@@ -38,11 +36,10 @@ def follow_pod(
     key: GroupKey,
     merged: ListedInstances,
     apply_overrides: Callable[[ListedInstances], ListedInstances],
-    overrides: Mapping[EntryRef, Override],
 ) -> ListedInstances:
     """Return a group's instances after both the overrides and the state of its pod have been applied."""
     if isinstance(key, str):
-        return apply_overrides(_adopt_duplicates(groups, key, merged, overrides))
+        return apply_overrides(_adopt_duplicates(groups, key, merged))
     # The pod's state is applied last, so that an override cannot undo a drain.
     return _apply_pod_rule(groups, key, apply_overrides(merged))
 
@@ -136,9 +133,7 @@ def _apply_pod_rule(groups: EntryGroups, ref: EntryRef, listed: ListedInstances)
     return tuple(result)
 
 
-def _adopt_duplicates(
-    groups: EntryGroups, uid: str, listed: ListedInstances, overrides: Mapping[EntryRef, Override]
-) -> ListedInstances:
+def _adopt_duplicates(groups: EntryGroups, uid: str, listed: ListedInstances) -> ListedInstances:
     """Copy the metadata of hidden duplicates to the pod's instances, because Dubbo callers depend on it.
 
     If the application disables its own registration, the pod's instance is disabled too. An unverified
@@ -154,16 +149,11 @@ def _adopt_duplicates(
     for one in listed:
         instance = one.instance
         if (duplicate := newest.get((one.service, instance.port))) is not None:
-            # The duplicate may have been taken offline before the operator registered the same port.
-            override = overrides.get(duplicate.ref)
-            is_offline = (
-                override is not None and override.enabled is False and get_override_pod(override) == uid
-            )
             is_disabled = not (duplicate.entry.enabled or duplicate.is_unverified)
             instance = msgspec.structs.replace(
                 instance,
                 metadata=duplicate.entry.metadata | instance.metadata,
-                enabled=instance.enabled and not (is_offline or is_disabled),
+                enabled=instance.enabled and not is_disabled,
             )
         result.append(ListedInstance(one.service, instance))
     return tuple(result)

@@ -82,6 +82,14 @@ def get_override_pod(override: Override) -> str:
     return override.pod if override.pod_at == override.at else ""
 
 
+def get_offline_pod(ref: EntryRef, override: Override | None) -> str:
+    """Return the UID of the pod whose instance an override takes offline, or an empty string."""
+    if override is None or override.enabled is not False:
+        return ""
+    pod = ref.owner or get_override_pod(override)
+    return "" if pod == NO_POD else pod
+
+
 def select_override(
     groups: EntryGroups, ref: EntryRef, stored: Override | None, *, pod: str = ""
 ) -> Override | None:

@@ -21,6 +21,7 @@ from rollbook_registry.api.http.serving.service_access import find_service_filte
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.record_creators import get_override_author
+from rollbook_registry.naming.state.effective_overrides import is_in_effect
 from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:
@@ -121,7 +122,7 @@ class OverridesApi:
         namespace = None if values[ALL_NAMESPACES] else values[parameters.NAMESPACE]
         wanted, can_read = values[ONLY_PRESENT], await find_service_filter(request)
         with_author = await request.can_see_authors()
-        overrides = self._records.overrides
+        overrides, groups = self._records.overrides, self._registry.catalog.groups
         found = (
             OverrideListed(
                 namespace=ref.namespace,
@@ -134,7 +135,7 @@ class OverridesApi:
             )
             if namespace in {None, ref.namespace}
             and can_read(ref.service_key)
-            and wanted in {None, present := self._is_in_effect(ref)}
+            and wanted in {None, present := is_in_effect(groups, self._records, ref)}
             else None
             for ref, override in zip(list(overrides), list(overrides.values()), strict=True)
         )
@@ -215,9 +216,6 @@ class OverridesApi:
 
     def _find_instance(self, ref: EntryRef) -> Instance | None:
         return find_listed_instance(self._registry.catalog, ref)
-
-    def _is_in_effect(self, ref: EntryRef) -> bool:
-        return self._find_instance(ref) is not None and self._registry.catalog.find_override(ref) is not None
 
     def _check_override_exists(self, ref: EntryRef) -> None:
         if ref not in self._records.overrides:

@@ -21,6 +21,7 @@ from rollbook_registry.api.nacos.instance_normalization import normalize_timings
 from rollbook_registry.auth.audit import audit_as
 from rollbook_registry.naming.model.merge import group_key
 from rollbook_registry.naming.model.record_kinds import Override
+from rollbook_registry.naming.state.pod_ownership import select_override
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -113,7 +114,8 @@ class InstanceOverrides:
     def _is_instance_absent(self, ref: EntryRef) -> bool:
         """Return whether the instance is gone or the override no longer applies to it."""
         catalog = self._registry.catalog
-        return catalog.groups.get(group_key(ref)) is None or catalog.find_override(ref) is None
+        stored = catalog.durable_records.overrides.get(ref)
+        return group_key(ref) not in catalog.groups or select_override(catalog.groups, ref, stored) is None
 
     def _find_nacos_overrides(self) -> list[EntryRef]:
         overrides = self._registry.catalog.durable_records.overrides

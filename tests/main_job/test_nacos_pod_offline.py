@@ -1,0 +1,114 @@
+"""A pod's port stays offline whether the operator, the sidecar, or the application registers it."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+from tests.support.nacos.relay_scene import CHART_DEFAULTS, UID, OwnInstance, Scene
+from tests.support.platforms.markers import requires_loopback_range
+from tests.support.registry.servers import until
+
+from rollbook.model import Entry
+
+pytestmark = [pytest.mark.slow, requires_loopback_range]
+
+DECLARED = Entry(
+    service="orders", namespace="shop", ip=OwnInstance.ip, port=8080, cluster="a", owner=UID, ready=True
+)
+KEYS = {"application": f"{OwnInstance.ip}:8080:DEFAULT", "operator": DECLARED.ref.key}
+
+
+@pytest.fixture
+async def own(launcher, tmp_path):
+    async with contextlib.AsyncExitStack() as stack:
+        scene = Scene(launcher, stack, tmp_path)
+        scene.create_pod(OwnInstance.ip)
+        await scene.start(variables={"IP": OwnInstance.ip}, is_reported=False, **CHART_DEFAULTS)
+        yield OwnInstance(scene)
+
+
+async def administer(own, publisher, method, route, *body):
+    path = f"/services/orders/instances/{KEYS[publisher]}/{route}?namespace=shop"
+    return await own.scene.as_operator(method, path, *body)
+
+
+async def hand_over(own, publisher):
+    """Add or remove the operator's instance, as a change of `rollbook.io/register` does."""
+    if publisher == "operator":
+        own.scene.operator.put(DECLARED)
+    else:
+        own.scene.operator.remove(DECLARED.ref)
+    await until(lambda: (UID in own.scene.registry.catalog.groups) == (publisher == "operator"))
+
+
+@pytest.mark.parametrize(("first", "second"), [("operator", "application"), ("application", "operator")])
+async def test_one_override_keeps_the_port_offline_under_both_keys(own, first, second):
+    await own.scene.report_pod(own.ip)
+    await own.register("grpc")
+    for undo in (
+        (first, "DELETE", "override"),
+        (first, "POST", "online"),
+        (second, "POST", "online"),
+        (second, "PUT", "override", b'{"enabled": true}'),
+    ):
+        await hand_over(own, first)
+        await administer(own, first, "POST", "offline", b'{"reason": "leak"}')
+        await hand_over(own, second)
+        assert await own.relayed("PUT", enabled="true") == 403
+        assert own.describe() == [(False, {})]
+        (listed,) = (await own.scene.as_operator("GET", "/overrides?namespace=shop"))["overrides"]
+        assert listed["present"]
+        assert "leak" in str(await administer(own, second, "GET", "explain"))
+        await administer(own, *undo)
+        assert own.describe() == [(True, {})], undo
+        assert not own.scene.registry.catalog.durable_records.offline_ports
+
+
+@pytest.mark.parametrize("is_reported", [True, False], ids=["reported", "operator down"])
+@pytest.mark.parametrize("protocol", ["grpc", "http"])
+async def test_application_that_registers_later_is_offline_but_the_next_pod_is_not(
+    own, protocol, is_reported
+):
+    if is_reported:
+        await own.scene.report_pod(own.ip)
+    await administer(own, "operator", "POST", "offline")
+    await own.register(protocol)
+    await own.relayed("POST", port="81", metadata="port=other")
+    assert own.describe() == [(False, {}), (True, {"port": "other"})]
+    await own.replace_pod()
+    if is_reported:
+        await own.scene.report_pod(own.ip, uid="successor")
+    await own.register(protocol)
+    assert (True, {}) in own.describe()
+
+
+async def test_offline_affects_both_instances_of_a_pod_that_the_operator_has_not_reported(own):
+    sidecar = await own.scene.registry.client(token=own.scene.token_file.read_text)
+    sidecar.put(Entry(service="orders", namespace="shop", ip=own.ip, port=8080, cluster="a", owner=UID))
+    await until(own.scene.instances)
+    await own.register("grpc")
+    for publisher in KEYS:
+        await administer(own, publisher, "POST", "offline")
+        assert own.describe() == [(False, {})] * 2
+        await administer(own, publisher, "POST", "online")
+        assert own.describe() == [(True, {})] * 2
+
+
+async def test_changing_the_weight_of_a_counterpart_does_not_bring_it_online(own):
+    await own.register("grpc")
+    await administer(own, "operator", "POST", "offline")
+    shown = await administer(own, "application", "PUT", "override", b'{"weight": 2}')
+    assert (shown["instance"]["enabled"], shown["instance"]["weight"]) == (False, 2)
+    await administer(own, "application", "DELETE", "override")
+    assert own.describe() == [(False, {})]
+
+
+@pytest.mark.parametrize("undo", [("POST", "online"), ("DELETE", "override")])
+async def test_one_request_brings_back_a_port_that_is_offline_under_both_keys(own, undo):
+    await own.register("grpc")
+    for publisher in KEYS:
+        await administer(own, publisher, "POST", "offline")
+    await administer(own, "operator", *undo)
+    assert own.describe() == [(True, {})]
+    assert not own.scene.registry.catalog.durable_records.overrides
