@@ -32,7 +32,9 @@ from rollbook.model.records import NACOS_OVERRIDE_REASON, Override
 from rollbook.protocol import GonePod
 from rollbook_common.kubernetes.pod_report_format import ReportedState
 from rollbook_registry.api.nacos.http import instance_overrides
+from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.naming.model.record_kinds import OverrideChange
+from rollbook_registry.naming.state.pod_ownership import find_relayed_pod
 
 pytestmark = [pytest.mark.slow, requires_loopback_range]
 
@@ -130,7 +132,7 @@ async def test_only_the_pod_itself_changes_its_instance_without_a_login(scene, o
         assert own.describe() == [(enabled, {})]
 
 
-@each_protocol
+@pytest.mark.parametrize("protocol", ["grpc", "http", "heartbeat"])
 async def test_every_replica_protects_the_instance_even_after_a_restart(scene, protocol):
     await scene.stack.enter_async_context(scene.kube.server)
     own = OwnInstance(scene)
@@ -139,7 +141,14 @@ async def test_every_replica_protects_the_instance_even_after_a_restart(scene, p
         cluster.make_kube_api = scene.make_kube_api
         scene.registry, second, third = await cluster.ready()
         await scene.start_sidecar(IP=own.ip, REGISTRY_CA="")
-        await own.register(protocol)
+        if protocol == "heartbeat":
+            entry = Entry(service="orders", namespace="shop", ip=own.ip, port=8080)
+            second.server.registry.register_http_instance(http_lease_id(entry), entry, "")
+            await until(scene.instances)
+            await own.relayed("PUT", "/beat")
+            await until(lambda: find_relayed_pod(second.catalog.groups, REF))
+        else:
+            await own.register(protocol)
         await third.stop()
         for replica in (second, *await cluster.ready(2)):
             scene.registry = replica
@@ -195,12 +204,22 @@ async def test_heartbeats_of_a_pod_do_not_renew_the_registration_of_an_outsider(
     assert await own.direct("POST", source=OUTSIDER) == 403
 
 
-async def test_pod_renews_an_instance_whose_registrant_an_older_version_did_not_record(scene, own):
-    await own.register("http")
+async def test_heartbeat_claims_an_instance_whose_registrant_an_older_version_did_not_record(scene, own):
+    await own.relayed("POST", enabled="false", metadata="a=b")
     (entry,) = scene.registry.catalog.groups.get(REF).entries
     entry.registrant = ""
     _, text = await scene.http("PUT", INSTANCE_PATH + "/beat", **own.parameters)
     assert json.loads(text)["code"] == 10200
+    assert await own.direct("DELETE", source=OUTSIDER) == 403
+    assert own.describe() == [(False, {"a": "b"})]
+
+
+async def test_heartbeat_does_not_claim_an_instance_at_another_address(scene, own):
+    entry = Entry(service="orders", namespace="shop", ip=OUTSIDER, port=8080)
+    scene.registry.server.registry.register_http_instance(http_lease_id(entry), entry, "")
+    assert await own.relayed("PUT", "/beat", ip=OUTSIDER) == 403
+    await own.direct("PUT", "/beat", ip=OUTSIDER, accessToken=scene.token_file.read_text())
+    assert not find_relayed_pod(scene.registry.catalog.groups, entry.ref)
 
 
 async def test_outsider_cannot_disable_the_instance_that_the_operator_registered(scene, own):

@@ -271,8 +271,9 @@ class InstanceHandlers:
 
     def _prepare_heartbeat_reply(self, heartbeat: NacosHeartbeat) -> PreparedCall:
         def answer(address: str, _: str, identity: ClientIdentity) -> HttpReply:
-            known = self._record_heartbeat(heartbeat, identity, address)
-            return self._heartbeat_reply(self._heartbeat_interval_ms(heartbeat), known=known)
+            entry = self._record_heartbeat(heartbeat, identity, address)
+            interval = self._heartbeat_interval_ms(heartbeat.ref, entry)
+            return self._heartbeat_reply(interval, known=entry is not None)
 
         return answer
 
@@ -292,8 +293,10 @@ class InstanceHandlers:
         ref = entry.ref
         return NacosHeartbeat(ref, http_lease_id(ref), entry)
 
-    def _record_heartbeat(self, heartbeat: NacosHeartbeat, identity: ClientIdentity, address: str) -> bool:
-        """Renew an instance's lease, whichever cluster it is in, and return whether it is registered.
+    def _record_heartbeat(
+        self, heartbeat: NacosHeartbeat, identity: ClientIdentity, address: str
+    ) -> Entry | None:
+        """Renew an instance's lease, whichever cluster it is in, and return its entry if it is registered.
 
         If the instance is unknown and the heartbeat includes its registration, register it. The exception is
         a heartbeat that arrives within one heartbeat interval of a deregistration. It was probably already in
@@ -309,30 +312,38 @@ class InstanceHandlers:
             return self._register_from_heartbeat(heartbeat, name_registrant(identity, address))
         if held.registrant.startswith(POD_PREFIX):
             self._check_can_use_lease(held.lease, held.ref, name_registrant(identity, address))
+        elif not held.registrant and identity.role is Role.POD:
+            self._claim_for_pod(held, identity, address)
         self._registry.record_http_heartbeat(held.lease, held.ref, term=0)
         self._heartbeat_counts["nacos", "heard"] += 1
-        return True
+        return held.entry
 
-    def _register_from_heartbeat(self, heartbeat: NacosHeartbeat, client: str) -> bool:
+    def _claim_for_pod(self, held: LeaseEntry, identity: ClientIdentity, address: str) -> None:
+        """Record the pod as the registrant of an entry that an older registry created or took over.
+
+        A Nacos 1.x client never registers again while its heartbeats succeed, so the entry would otherwise
+        remain without a pod after an upgrade.
+        """
+        self._registry.register_http_instance(held.lease, held.entry, name_registrant(identity, address))
+
+    def _register_from_heartbeat(self, heartbeat: NacosHeartbeat, client: str) -> Entry | None:
         if heartbeat.entry is None:
             self._heartbeat_counts["nacos", "unknown"] += 1
-            return False
+            return None
         since = self._registry.now() - self._registry.settings.heartbeat_interval
         if self._registry.catalog.ended_leases.was_deregistered(heartbeat.lease_id, since=since):
             self._heartbeat_counts["nacos", "late"] += 1
-            return True
+            return heartbeat.entry
         self._register_ephemeral(heartbeat.entry, client=client)
         self._heartbeat_counts["nacos", "registered"] += 1
-        return True
+        return heartbeat.entry
 
-    def _heartbeat_interval_ms(self, heartbeat: NacosHeartbeat) -> int:
+    def _heartbeat_interval_ms(self, ref: EntryRef, entry: Entry | None) -> int:
         catalog = self._registry.catalog
-        override = catalog.find_override(heartbeat.ref) if catalog.durable_records.overrides else None
+        override = catalog.find_override(ref) if catalog.durable_records.overrides else None
         interval = override.metadata.get(HEARTBEAT_INTERVAL_KEY) if override is not None else None
-        if interval is None:
-            lease = catalog.get_lease(heartbeat.lease_id)
-            held = lease.find_entry(heartbeat.ref) if lease is not None else None
-            interval = held.entry.metadata.get(HEARTBEAT_INTERVAL_KEY) if held is not None else None
+        if interval is None and entry is not None:
+            interval = entry.metadata.get(HEARTBEAT_INTERVAL_KEY)
         # The value was validated at registration, so int() cannot fail.
         return (
             int(interval)
