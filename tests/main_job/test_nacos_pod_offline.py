@@ -112,3 +112,30 @@ async def test_one_request_brings_back_a_port_that_is_offline_under_both_keys(ow
     await administer(own, "operator", *undo)
     assert own.describe() == [(True, {})]
     assert not own.scene.registry.catalog.durable_records.overrides
+
+
+@pytest.mark.parametrize("author", ["relayed", "direct", "administrator"])
+async def test_online_restores_the_update_that_enabled_an_instance(own, author):
+    send = own.direct if author == "direct" else own.relayed
+    await send("POST", enabled="false")
+    if author == "administrator":
+        await administer(own, "application", "PUT", "override", b'{"enabled": true, "reason": "warm"}')
+    else:
+        await send("PUT", enabled="true")
+    before = (await administer(own, "application", "GET", "override"))["override"]
+    for route in ("offline", "offline", "online", "online"):
+        await administer(own, "application", "POST", route)
+        assert own.describe() == [(route == "online", {})]
+    after = (await administer(own, "application", "GET", "override"))["override"]
+    assert after | {"at": 0} == before | {"at": 0}
+    assert await send("PUT", enabled="false") == (403 if author == "administrator" else 200)
+
+
+async def test_weight_that_an_administrator_sets_while_the_instance_is_offline_stays_protected(own):
+    await own.relayed("POST", enabled="false")
+    await own.relayed("PUT", enabled="true")
+    await administer(own, "application", "POST", "offline")
+    await administer(own, "application", "PUT", "override", b'{"enabled": false, "weight": 2}')
+    await administer(own, "application", "POST", "online")
+    assert own.describe() == [(True, {})]
+    assert await own.relayed("PUT", weight="3") == 403

@@ -29,17 +29,20 @@ from tests.support.storage.record_exports import parse_export
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef
-from rollbook.model.records import Check
+from rollbook.model.records import NACOS_OVERRIDE_REASON, Check, Override
 from rollbook_common.files.envelope import UnusableFileError
 from rollbook_registry.auth.core.user_records import UserChange
 from rollbook_registry.configs.core.catalog import ConfigCatalog
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, HistoryKey
+from rollbook_registry.discovery.offline_undo import restore_online_state
 from rollbook_registry.discovery.outage_detection import OutageRecord
 from rollbook_registry.discovery.outage_persistence import OutageFile
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotDirectory
-from rollbook_registry.naming.model.record_kinds import PersistentInstanceChange
+from rollbook_registry.naming.model.leases import EntryRecord
+from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
+from rollbook_registry.naming.model.registrants import get_registrant_pod
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.core import digest_encoding, messages, peer_handshake
 from rollbook_registry.storage.core import codec
@@ -92,6 +95,35 @@ async def test_outage_file_stays_byte_identical(tmp_path):
     assert (tmp_path / "outages").read_bytes() == data
     assert await file.load_outages() == state.records
     await file.close()
+
+
+@pytest.mark.parametrize(
+    ("fields", "restored"),
+    [
+        ('"pod":"1f","pod_at":2.0,"pod_values":true', (None, NACOS_OVERRIDE_REASON, "")),
+        (
+            '"online_state":{"enabled":true,"reason":"warm","made_by":"pod:a","at":2.0}',
+            (True, "warm", "pod:a"),
+        ),
+        # Here, an older version has changed the override and copied the fields that it does not know.
+        ('"pod":"1f","pod_at":1.0,"pod_values":true', (None, "leak", "")),
+        ('"online_state":{"enabled":true,"made_by":"pod:a","at":1.0}', (None, "leak", "")),
+    ],
+)
+def test_offline_overrides_of_each_version_are_brought_online(fields, restored):
+    ref = EntryRef(service="orders", ip="10.0.0.7", port=80)
+    plain = RECORD_CODEC.encode_record(
+        OverrideChange(ref, Override(enabled=False, weight=3.0, reason="leak", at=2.0))
+    )
+    stored = RECORD_CODEC.decode_record(KeyChange(plain.key, plain.value[:-1] + f",{fields}}}".encode()))
+    online = restore_online_state(stored.override)
+    assert (online.enabled, online.reason, online.made_by, online.weight) == (*restored, 3.0)
+
+
+def test_stored_registrant_of_an_entry_names_its_pod():
+    entry = {"service": "orders", "ip": "10.0.0.7", "port": 80}
+    stored = {"entry": entry, "order": 1, "since": 1, "registrant": "pod:1f 10.0.0.7"}
+    assert get_registrant_pod(msgspec.convert(stored, EntryRecord).registrant) == "1f"
 
 
 def test_stored_configurations_are_decoded_completely():

@@ -78,8 +78,8 @@ async def disable_instance(api: ApiClient, service: str, which: str, reason: str
 async def enable_instance(api: ApiClient, service: str, which: str) -> None:
     """Bring an offline instance back online.
 
-    INSTANCE is a pod name, pod UID, address, instance ID or instance key. The command clears only the offline
-    flag, so an instance that was registered as disabled stays disabled.
+    INSTANCE is a pod name, pod UID, address, instance ID or instance key. The command undoes
+    `rollbook offline`, so an instance that was registered as disabled and never enabled stays disabled.
     """
     present = await find_present_keys(api, service, which)
     keys = present or await _find_overridden_keys(api, service, which)

@@ -25,7 +25,9 @@ from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.auth.audit_changes import audit_replacement
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
+from rollbook_registry.discovery.offline_undo import restore_online_state, save_online_state
 from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID
+from rollbook_registry.naming.model.merge import group_key
 from rollbook_registry.naming.model.record_kinds import (
     NamespaceChange,
     Override,
@@ -35,7 +37,6 @@ from rollbook_registry.naming.model.record_kinds import (
 )
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.record_creators import (
-    ANONYMOUS_CREATOR,
     POD_CREATOR,
     anonymous_creator_address,
     get_override_author,
@@ -350,7 +351,7 @@ class RecordWriter:
         pod, groups = self._choose_override_pod(ref), self._catalog.groups
         if pod != NO_POD and not (find_current_pod(groups, ref) or can_belong_to(groups, ref, pod)):
             pod = ""  # an unreported pod registered without its relay, so only the address identifies it
-        return msgspec.structs.replace(
+        stamped = msgspec.structs.replace(
             wanted,
             reason=reason,
             at=now,
@@ -358,32 +359,34 @@ class RecordWriter:
             made_at=now if author else 0.0,
             pod=pod,
             pod_at=now if pod else None,
-            pod_values=only_enabled and wanted.enabled is False and _has_pod_values(before),
         )
+        return save_online_state(before, stamped)
 
     async def bring_online(self, ref: EntryRef) -> None:
-        """Stop overriding ``enabled``, and keep the rest of the override."""
-        await self._clear_enabled(ref)
+        """Undo ``offline`` for an instance and its counterparts, and keep their weight and metadata."""
+        await self._undo_offline(ref)
         await self._bring_counterparts_online(ref)
 
     async def _bring_counterparts_online(self, ref: EntryRef) -> None:
         for other in self._list_offline_counterparts(ref):
-            await self._clear_enabled(other)
+            await self._undo_offline(other)
 
-    async def _clear_enabled(self, ref: EntryRef) -> None:
+    async def _undo_offline(self, ref: EntryRef) -> None:
         def update_stored(stored: OverrideChange) -> OverrideChange | None:
             override = stored.override
             self.check_may_override(ref, override, only_enabled=True)
             if override is None or override.enabled is None:
                 return None
-            if override.weight is None and not override.metadata:
-                return OverrideChange(ref, None)
-            if override.pod_values and _has_pod_values(override):
-                # Only the pod's own update remains, so let the pod change it again.
-                override = msgspec.structs.replace(override, reason=NACOS_OVERRIDE_REASON, made_by="")
-            return OverrideChange(ref, msgspec.structs.replace(override, enabled=None))
+            if override.enabled and self._is_registered_as_disabled(ref):
+                return None  # clearing the flag would take the instance out of service
+            return OverrideChange(ref, restore_online_state(override))
 
         await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+
+    def _is_registered_as_disabled(self, ref: EntryRef) -> bool:
+        groups = self._catalog.groups
+        found = filter(None, map(groups.get, [group_key(ref), *groups.list_pod_endpoints(ref.owner)]))
+        return any(not e.entry.enabled for group in found for e in group.entries if e.ref.port == ref.port)
 
     async def delete_override(self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL) -> None:
         self.check_may_override(ref, self._records.overrides.get(ref))
@@ -533,13 +536,6 @@ def _explain_settings_limit() -> Iterator[None]:
         if problem.code == "too_large":
             raise request_too_large(_SETTINGS_LIMIT) from None
         raise
-
-
-def _has_pod_values(override: Override) -> bool:
-    """Return whether a Nacos pod has set the weight and metadata of its own override."""
-    if get_override_pod(override) in {"", NO_POD}:
-        return False
-    return override.pod_values or override_creator_role(override) in {POD_CREATOR, ANONYMOUS_CREATOR}
 
 
 def _format_override_author() -> str:

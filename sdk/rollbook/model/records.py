@@ -209,6 +209,19 @@ def check_service_settings(settings: ServiceSettings) -> None:
         check_proxy_settings(settings.proxy)
 
 
+class OnlineState(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """The fields of an override that the registry restores when the instance is brought back online.
+
+    The state is valid only if ``at`` equals the override's ``at``, because an older registry copies it into
+    its own changes.
+    """
+
+    enabled: bool | None = None
+    reason: str = ""
+    made_by: str = ""
+    at: float = 0.0
+
+
 class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """Changes to an instance that take precedence over the registered values.
 
@@ -220,9 +233,11 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
         made_at: the value of ``at`` when ``made_by`` was set. An older registry copies both fields into its
             own changes, so ``made_by`` is valid only if the two times are equal.
         pod: the UID of the Nacos pod that the override was written for, or ``none`` if an anonymous client
-            wrote it from another address. The API omits this field and the next two.
+            wrote it from another address. The API omits this field and all the following fields.
         pod_at: the value of ``at`` when ``pod`` was set, which serves the same purpose as ``made_at``.
-        pod_values: whether that pod set the weight and metadata before the instance was taken offline.
+        pod_values: whether that pod set the weight and metadata before the instance was taken offline. Only
+            older registries write this field.
+        online_state: the state to restore when the instance is brought back online.
     """
 
     enabled: bool | None = None
@@ -235,6 +250,7 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     pod: str = ""
     pod_at: float | None = None
     pod_values: bool = False
+    online_state: OnlineState | None = None
 
 
 def check_override(override: Override, prefix: str = "") -> None:

@@ -112,7 +112,7 @@ class OverridesApi:
                         OverrideShown, "The instance is offline.", "pod_gone", "conflict",
                         "unknown_instance", "limit_reached", body=reason_body),
             write_route("POST", f"{instance}/online", "online", self.take_online,
-                        None, "The instance's `enabled` flag is no longer overridden.", "conflict"),
+                        None, "The instance is no longer marked offline.", "conflict"),
         ]
         # fmt: on
 
@@ -206,7 +206,7 @@ class OverridesApi:
     async def take_online(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Bring an instance back online.
 
-        This undoes `offline`, so the instance's registered `enabled` value applies again. Overrides of its
+        This undoes `offline`, so the instance has the `enabled` value that it had before. Overrides of its
         weight and metadata are kept.
         """
         ref = parameters.build_instance_ref(values)
@@ -241,5 +241,5 @@ class OverridesApi:
 def _present_override(override: Override, *, with_author: bool) -> Override:
     author = get_override_author(override) if with_author else ""
     return msgspec.structs.replace(
-        override, made_by=author, made_at=0.0, pod="", pod_at=None, pod_values=False
+        override, made_by=author, made_at=0.0, pod="", pod_at=None, pod_values=False, online_state=None
     )

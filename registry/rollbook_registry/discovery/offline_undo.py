@@ -1,0 +1,60 @@
+"""Makes ``online`` undo ``offline`` for an instance that already had an override.
+
+An instance has only one override, so taking it offline replaces the flag, the reason, and the author of an
+earlier update. All three matter afterward. An application may have registered as disabled and then enabled
+itself, and the reason and the author determine whether the override expires and who can change it.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from rollbook.model.records import NACOS_OVERRIDE_REASON, OnlineState, Override
+from rollbook_registry.naming.reports.record_creators import get_override_author
+from rollbook_registry.naming.state.pod_ownership import NO_POD, get_override_pod
+
+
+def save_online_state(before: Override, after: Override) -> Override:
+    """Return ``after`` with the state to restore when its instance is brought back online."""
+    state = _get_online_state(before)
+    if (after.weight, after.metadata) != (before.weight, before.metadata):
+        # The new values belong to their own author, even after the instance is back online.
+        state = OnlineState(enabled=state.enabled, reason=after.reason, made_by=after.made_by)
+    is_needed = after.enabled is False and (state.enabled or _has_weight_or_metadata(after))
+    saved = msgspec.structs.replace(state, at=after.at) if is_needed else None
+    return msgspec.structs.replace(after, online_state=saved, pod_values=False)
+
+
+def restore_online_state(override: Override) -> Override | None:
+    """Return the override that remains after ``online``, or ``None`` if it would have no values.
+
+    If the override has not taken the instance offline, this only clears ``enabled``.
+    """
+    state = _get_online_state(override)
+    enabled = state.enabled if override.enabled is False else None
+    if not enabled and not _has_weight_or_metadata(override):
+        return None
+    return msgspec.structs.replace(
+        override,
+        enabled=enabled,
+        reason=state.reason,
+        made_by=state.made_by,
+        made_at=override.at if state.made_by else 0.0,
+        online_state=None,
+        pod_values=False,
+    )
+
+
+def _get_online_state(override: Override) -> OnlineState:
+    if override.enabled is False:
+        if override.online_state is not None and override.online_state.at == override.at:
+            return override.online_state
+        if override.pod_values and get_override_pod(override) not in {"", NO_POD}:
+            return OnlineState(reason=NACOS_OVERRIDE_REASON)
+    return OnlineState(
+        enabled=override.enabled or None, reason=override.reason, made_by=get_override_author(override)
+    )
+
+
+def _has_weight_or_metadata(override: Override) -> bool:
+    return override.weight is not None or bool(override.metadata)
