@@ -110,7 +110,7 @@ async def test_outage_file_stays_byte_identical(tmp_path):
         ('"online_state":{"enabled":true,"made_by":"pod:a","at":1.0}', (None, "leak", "")),
     ],
 )
-def test_offline_overrides_of_each_version_are_brought_online(fields, restored):
+def test_online_undoes_an_offline_override_written_by_any_version(fields, restored):
     ref = EntryRef(service="orders", ip="10.0.0.7", port=80)
     plain = RECORD_CODEC.encode_record(
         OverrideChange(ref, Override(enabled=False, weight=3.0, reason="leak", at=2.0))

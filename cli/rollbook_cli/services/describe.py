@@ -92,7 +92,7 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
             more["settings"] = settings
         if more["settings"] or listed.saved_split:
             more["split"] = describe_split(settings, listed)
-        # An override can have the key of a registered instance and still be meant for an earlier pod.
+        # Omit an override that has a registered instance's key but was not written for its current pod.
         keys = {each.key for each in listed.instances}
         more["overrides"] = {
             o.key: o.override

@@ -99,9 +99,9 @@ async def enable_instance(api: ApiClient, service: str, which: str) -> None:
 async def get_overrides(api: ApiClient, service: str | None, *, absent: bool, output: str) -> None:
     """List instance overrides.
 
-    Without SERVICE, the command lists the overrides in all namespaces. If the REGISTERED column shows "no",
-    the instance has not registered yet, the key in the override is mistyped, or the override was not written
-    for the pod that now has the address.
+    Without SERVICE, the command lists the overrides in all namespaces. A "no" in the REGISTERED column has
+    three possible causes: the instance has not registered yet, the key in the override is mistyped, or the
+    override was not written for the pod that now has the address.
     """
     await print_overrides(api, service, output, absent=absent)
     if service is not None:

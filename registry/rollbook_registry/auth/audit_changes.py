@@ -51,7 +51,7 @@ _API_NAMES: Final = {"admin": "administrator"}
 
 def audit_update(before: RecordChange, after: RecordChange, was_unreadable: bool) -> None:  # noqa: FBT001
     """Add a committed update to the current request's event. Register this as an update listener."""
-    if was_unreadable or _strip_times(before[1]) != _strip_times(after[1]):
+    if was_unreadable or _strip_bookkeeping(before[1]) != _strip_bookkeeping(after[1]):
         note_effect()
     get_audited_request().add_changes(describe_changes(before, after))
 
@@ -64,7 +64,7 @@ def audit_replacement(change: RecordChange) -> None:
         get_audited_request().add_changes([{"record": _name_record(change), "change": outcome}])
 
 
-def _strip_times(record: object) -> object:
+def _strip_bookkeeping(record: object) -> object:
     """Remove the bookkeeping that every write renews, even if it repeats the stored values."""
     return (
         msgspec.structs.replace(record, at=0.0, made_at=0.0, pod_at=None, pod_values=False, online_state=None)

@@ -1,8 +1,9 @@
 """Makes ``online`` undo ``offline`` for an instance that already had an override.
 
-An instance has only one override, so taking it offline replaces the flag, the reason, and the author of an
-earlier update. All three matter afterward. An application may have registered as disabled and then enabled
-itself, and the reason and the author determine whether the override expires and who can change it.
+An instance has only one override, so taking it offline overwrites the ``enabled`` flag, the reason, and the
+author of an earlier update. The flag must be restored because an application may have registered as disabled
+and then enabled itself. The reason and the author must be restored because they determine whether the
+override expires and who can change it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ def save_online_state(before: Override, after: Override) -> Override:
     """Return ``after`` with the state to restore when its instance is brought back online."""
     state = _get_online_state(before)
     if (after.weight, after.metadata) != (before.weight, before.metadata):
-        # The new values belong to their own author, even after the instance is back online.
+        # The client that changes the weight or metadata remains the author once the instance is online.
         state = OnlineState(enabled=state.enabled, reason=after.reason, made_by=after.made_by)
     is_needed = after.enabled is False and (state.enabled or _has_weight_or_metadata(after))
     saved = msgspec.structs.replace(state, at=after.at) if is_needed else None
@@ -28,7 +29,7 @@ def save_online_state(before: Override, after: Override) -> Override:
 def restore_online_state(override: Override) -> Override | None:
     """Return the override that remains after ``online``, or ``None`` if it would have no values.
 
-    If the override has not taken the instance offline, this only clears ``enabled``.
+    If the override has not taken the instance offline, ``enabled`` is cleared rather than restored.
     """
     state = _get_online_state(override)
     enabled = state.enabled if override.enabled is False else None

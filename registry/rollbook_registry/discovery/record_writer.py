@@ -252,7 +252,10 @@ class RecordWriter:
         return select_override(self._catalog.groups, ref, stored, pod="" if pod == NO_POD else pod)
 
     def _choose_override_pod(self, ref: EntryRef) -> str:
-        """Return the pod that the current client's override is for."""
+        """Return the UID of the pod to record in an override that the current client writes.
+
+        Return ``NO_POD`` for an outsider, or an empty string if the pod is unknown or not needed.
+        """
         identity, groups = CURRENT_IDENTITY.get(), self._catalog.groups
         if ref.owner or ref in self._records.persistent_instances:
             return ""  # only ephemeral instances without an owner pass from one pod to the next
@@ -332,7 +335,8 @@ class RecordWriter:
             return OverrideChange(ref, self._authorize_and_stamp(ref, stored.override, wanted))
 
         await self._record_service.update_record(OverrideChange(ref, None), update_stored)
-        # A partial update that would leave an offline instance offline does not affect its counterparts.
+        # Bring the counterparts online only if the update itself enables the instance. To find out, apply
+        # the update to a disabled override.
         if self._list_offline_counterparts(ref) and update(Override(enabled=False)).enabled:
             await self._bring_counterparts_online(ref)
 

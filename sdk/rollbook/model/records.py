@@ -212,8 +212,8 @@ def check_service_settings(settings: ServiceSettings) -> None:
 class OnlineState(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """The fields of an override that the registry restores when the instance is brought back online.
 
-    The state is valid only if ``at`` equals the override's ``at``, because an older registry copies it into
-    its own changes.
+    An older registry leaves this state unchanged when it edits the override, so the state is valid only if
+    its ``at`` equals the override's ``at``.
     """
 
     enabled: bool | None = None
@@ -233,7 +233,7 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
         made_at: the value of ``at`` when ``made_by`` was set. An older registry copies both fields into its
             own changes, so ``made_by`` is valid only if the two times are equal.
         pod: the UID of the Nacos pod that the override was written for, or ``none`` if an anonymous client
-            wrote it from another address. The API omits this field and all the following fields.
+            wrote it from outside the instance's host or pod. The API omits this and the following fields.
         pod_at: the value of ``at`` when ``pod`` was set, which serves the same purpose as ``made_at``.
         pod_values: whether that pod set the weight and metadata before the instance was taken offline. Only
             older registries write this field.

@@ -4,8 +4,8 @@ A pod's port can have two instances in one service: the operator or the sidecar 
 an owner, and the application registers an instance without an owner. These instances are *counterparts*.
 Their keys differ, and either of them can replace the other when an annotation changes or the operator fails.
 
-An override that takes an instance offline therefore also applies to its counterparts, whether or not that
-instance is still registered. The weight and metadata apply only to the instance that the override names.
+Taking an instance offline therefore also takes its counterparts offline. They stay offline even after the
+original instance is deregistered. The weight and metadata apply only to the instance that the override names.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def list_offline_counterparts(groups: EntryGroups, records: DurableRecords, ref:
 
 
 def list_counterpart_groups(groups: EntryGroups, ref: EntryRef, override: Override | None) -> list[GroupKey]:
-    """Return the groups that can contain the counterparts that an override takes offline."""
+    """If an override takes an instance offline, return the groups that may contain its counterparts."""
     pod = get_offline_pod(ref, override)
     if not pod:
         return []

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.state.entry_groups import EntryGroups
 
 NO_POD: Final = "none"
-"""Marks an override that an anonymous client wrote from another address."""
+"""Marks an override that an anonymous client wrote from outside the instance's host or pod."""
 
 
 def find_relayed_pod(groups: EntryGroups, ref: EntryRef) -> str:
@@ -43,7 +43,10 @@ def find_current_pod(groups: EntryGroups, ref: EntryRef) -> str:
 
 
 def can_belong_to(groups: EntryGroups, ref: EntryRef, uid: str) -> bool:
-    """Return whether an instance belongs to a pod, as far as the registry knows, or is not registered."""
+    """Return whether an instance can belong to the pod ``uid``.
+
+    If the pod at its address is unknown, an unregistered instance can belong to any pod.
+    """
     if current_pod := find_current_pod(groups, ref):
         return current_pod == uid
     return ref not in groups or ref.ip in groups.nacos_pods.list_addresses(uid)
@@ -78,7 +81,7 @@ def make_outsider_error(ip: str) -> Problem:
 
 
 def get_override_pod(override: Override) -> str:
-    """Return the pod that an override was written for, unless an older registry has since changed it."""
+    """Return ``override.pod``, or an empty string if an older registry has since changed the override."""
     return override.pod if override.pod_at == override.at else ""
 
 

@@ -144,7 +144,8 @@ class OverridesApi:
     async def get_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get an instance's override.
 
-        The override has no values if it was not written for the pod that now has the instance's address.
+        The response omits values that were not written for the pod that now has the instance's address.
+        If the pod's port was taken offline under another instance key, the response shows that state.
         """
         self._record_service.check_records_known()
         ref = parameters.build_instance_ref(values)
@@ -157,8 +158,8 @@ class OverridesApi:
 
         Administrators, and users with an enforced role, can override an instance that is not registered yet.
 
-        The override lasts until you delete it, you force-delete the instance, or the pod is gone. A
-        replacement pod does not inherit the override.
+        The override lasts until you delete it, you force-delete the instance, or the pod is gone. If the pod
+        is annotated, its replacement does not inherit the override.
 
         With `If-Match`, the override is replaced only if the current ETag matches. With `If-None-Match: *`,
         an existing record is never replaced.
@@ -206,7 +207,7 @@ class OverridesApi:
     async def take_online(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Bring an instance back online.
 
-        This undoes `offline`, so the instance has the `enabled` value that it had before. Overrides of its
+        This undoes `offline` by restoring the instance's previous `enabled` value. Overrides of its
         weight and metadata are kept.
         """
         ref = parameters.build_instance_ref(values)
