@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 
+import msgspec
 import pytest
 from tests.support.nacos.relay_scene import CHART_DEFAULTS, UID, OwnInstance, Scene
 from tests.support.platforms.markers import requires_loopback_range
 from tests.support.registry.servers import until
 
 from rollbook.model import Entry
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 
 pytestmark = [pytest.mark.slow, requires_loopback_range]
 
@@ -93,6 +95,40 @@ async def test_offline_affects_both_instances_of_a_pod_that_the_operator_has_not
         assert own.describe() == [(False, {})] * 2
         await administer(own, publisher, "POST", "online")
         assert own.describe() == [(True, {})] * 2
+
+
+async def test_instances_that_an_application_registers_in_two_clusters_are_independent(own):
+    await own.register("grpc")
+    await own.relayed("POST", clusterName="east", metadata="in=east")
+    await own.relayed("PUT", enabled="false")
+    assert own.describe() == [(False, {}), (True, {"in": "east"})]
+
+
+async def test_explanation_names_the_annotation_that_hides_the_instance_of_an_application(own):
+    reason = "rollbook.io/register is not true"
+    own.scene.operator.put(
+        msgspec.structs.replace(DECLARED, enabled=False, metadata={NOT_LISTED_KEY: reason})
+    )
+    await own.scene.report_pod(own.ip)
+    await own.register("grpc")
+    explained = await administer(own, "application", "GET", "explain")
+    assert explained["explanation"]["because"] == f"it is not listed: {reason}"
+
+
+async def test_port_stays_offline_when_its_instance_cluster_changes(own):
+    scene = own.scene
+    await hand_over(own, "operator")
+    await administer(own, "operator", "POST", "offline")
+    await hand_over(own, "application")
+    scene.operator.put(msgspec.structs.replace(DECLARED, cluster="east"))
+    await until(scene.instances)
+    assert own.describe() == [(False, {})]
+    (key,) = scene.registry.catalog.get_service(DECLARED.service_key).instances
+    await scene.as_operator("POST", f"/services/orders/instances/{key}/online?namespace=shop")
+    assert own.describe() == [(True, {})]
+    assert not scene.registry.catalog.durable_records.overrides
+    await administer(own, "operator", "PUT", "override", b'{"weight": 2}')
+    assert await scene.as_operator("GET", "/overrides?namespace=shop&present=true") == {"overrides": []}
 
 
 async def test_changing_the_weight_of_a_counterpart_does_not_bring_it_online(own):

@@ -27,7 +27,7 @@ from rollbook_cli.services.instance_selection import (
 )
 from rollbook_cli.services.metadata_and_check_options import change_metadata, metadata_option
 from rollbook_cli.services.missing_service_hints import print_hints
-from rollbook_cli.services.traffic_warnings import warn_before_offline, warn_if_still_disabled
+from rollbook_cli.services.traffic_warnings import warn_before_offline, warn_if_still_without_traffic
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
 from rollbook_common.program.tables import format_table
@@ -59,7 +59,7 @@ async def disable_instance(api: ApiClient, service: str, which: str, reason: str
     the pod's ports.
 
     The instance stays offline until you run `rollbook online`, even if the instance or the registry restarts.
-    A replacement pod is a different instance, so it starts online. This command requires a registry (--at).
+    If the pod is annotated, its replacement starts online. This command requires a registry (--at).
 
     The command prints a warning, but continues, if the service would have no healthy instance left.
     """
@@ -88,8 +88,7 @@ async def enable_instance(api: ApiClient, service: str, which: str) -> None:
     for key in keys:
         await api.send_json("POST", f"{instance_url_path(service, key)}/online", type(None))
         click.echo(f"Instance {key} of service {service} is no longer marked offline")
-    if present:
-        await warn_if_still_disabled(api, service, present)
+    await warn_if_still_without_traffic(api, service, keys)
 
 
 @api_command("get")

@@ -93,12 +93,19 @@ async def warn_before_offline(api: ApiClient, service: str, keys: Collection[str
     await warn_of_temporary_records(api, "the override")
 
 
-async def warn_if_still_disabled(api: ApiClient, service: str, keys: Collection[str]) -> None:
+async def warn_if_still_without_traffic(api: ApiClient, service: str, keys: Collection[str]) -> None:
     async with _optional_check("whether the instance is enabled"):
-        for instance in (await api.fetch_json(service_url_path(service), ServiceList)).instances:
-            if instance.key in keys and not instance.enabled:
+        listed = await api.fetch_json(service_url_path(service), ServiceList)
+        enabled = {str(instance.key): instance.enabled for instance in listed.instances}
+        for key in keys:
+            if key not in enabled:
                 _warn(
-                    f"instance {instance.key} still receives no traffic, because it was registered as "
+                    f"instance {key} is not in the service's instance list. To find out why, run "
+                    f"`rollbook explain {service} {key}`."
+                )
+            elif not enabled[key]:
+                _warn(
+                    f"instance {key} still receives no traffic, because it was registered as "
                     "disabled or its pod is stopping. To enable an instance that was registered as "
                     "disabled, run `rollbook override set` with --enabled."
                 )

@@ -75,7 +75,8 @@ def explain_with_reasons(
     if listed is None:
         state, reasons = "not listed", _list_reasons_for_absence(ref, decisions, pod, events)
         if pod_reason is not None:
-            reasons = [pod_reason]
+            pod_group = catalog.groups.get(nacos_pod.uid) if nacos_pod is not None else None
+            reasons = _list_exclusions(pod_group.entries if pod_group is not None else ()) or [pod_reason]
     else:
         state = "healthy" if listed.healthy else "unhealthy"
         reasons = _list_reasons_for_state(ref, listed, decisions, overridden_by, pod_reason)
@@ -170,11 +171,13 @@ def _list_reasons_for_absence(
         for d in decisions
         if (d.lease_entry.ref.service_key, d.lease_entry.ref.ip, d.lease_entry.ref.port) == endpoint
     )
-    exclusions = dict.fromkeys(
-        d.lease_entry.entry.metadata[NOT_LISTED_KEY] for d in decisions if is_pod_exclusion(d.lease_entry)
-    )
+    exclusions = _list_exclusions(d.lease_entry for d in decisions)
     reasons: list[str | Phrase] = [*(rule.reason for rule in rules), *exclusions]
     return reasons if any(reasons) else [_explain_absence(events)]
+
+
+def _list_exclusions(entries: Iterable[LeaseEntry]) -> list[str | Phrase]:
+    return list(dict.fromkeys(e.entry.metadata[NOT_LISTED_KEY] for e in entries if is_pod_exclusion(e)))
 
 
 def _list_reasons_for_state(

@@ -1,8 +1,8 @@
 """Combines an instance's own override with the offline state of its counterparts.
 
-A pod's port can have two instances in one service: the operator or the sidecar registers an instance that has
-an owner, and the application registers an instance without an owner. These instances are *counterparts*.
-Their keys differ, and either of them can replace the other when an annotation changes or the operator fails.
+A pod's port can appear under several instance keys in one service. The operator or the sidecar registers it
+with an owner, the application registers it without one, and its instance cluster can change. These instances
+are *counterparts*. One can replace another when an annotation or a node label changes, or the operator fails.
 
 Taking an instance offline therefore also takes its counterparts offline. They stay offline even after the
 original instance is deregistered. The weight and metadata apply only to the instance that the override names.
@@ -54,15 +54,19 @@ def list_offline_counterparts(groups: EntryGroups, records: DurableRecords, ref:
     pod = ref.owner or find_current_pod(groups, ref)
     if not pod and (reported := groups.nacos_pods.find_pod_at(ref.ip)):
         pod = reported.uid
-    found = []
-    for other in records.offline_ports.get((pod, ref.service_key, ref.port), ()):
-        if bool(other.owner) == bool(ref.owner):
-            continue
-        # In a dual-stack pod, the application and the operator can register different addresses.
-        application_ip = other.ip if ref.owner else ref.ip
-        if other.ip == ref.ip or application_ip in groups.nacos_pods.list_addresses(pod):
-            found.append(other)
+    offline = records.offline_ports.get((pod, ref.service_key, ref.port), ())
+    found = [other for other in offline if _are_counterparts(groups, pod, ref, other)]
     return sorted(found, key=lambda other: other.key)
+
+
+def _are_counterparts(groups: EntryGroups, pod: str, ref: EntryRef, other: EntryRef) -> bool:
+    if not ref.owner and not other.owner:
+        return False  # as in Nacos, an application's instances in different clusters are independent
+    if ref.ip == other.ip:
+        return ref != other
+    # In a dual-stack pod, the application and the operator can register different addresses.
+    application_ip = other.ip if ref.owner else ref.ip
+    return ref.owner != other.owner and application_ip in groups.nacos_pods.list_addresses(pod)
 
 
 def list_counterpart_groups(groups: EntryGroups, ref: EntryRef, override: Override | None) -> list[GroupKey]:
@@ -73,13 +77,14 @@ def list_counterpart_groups(groups: EntryGroups, ref: EntryRef, override: Overri
     if not ref.owner:
         return [pod]
     nearby = [*groups.groups_at_address(ref.ip), *groups.list_pod_endpoints(pod)]
-    return [key for key in nearby if not isinstance(key, str) and key.port == ref.port]
+    return [pod, *(key for key in nearby if not isinstance(key, str) and key.port == ref.port)]
 
 
 def is_in_effect(groups: EntryGroups, records: DurableRecords, ref: EntryRef) -> bool:
     """Return whether a stored override applies to an instance that is in its service's instance list."""
     stored, own_group = records.overrides.get(ref), groups.get(group_key(ref))
-    if own_group is not None and own_group.listed_at(ref) and select_override(groups, ref, stored):
+    is_listed = own_group is not None and any(each.key == ref.key for each in own_group.listed_at(ref))
+    if is_listed and select_override(groups, ref, stored):
         return True
     return any(
         ref in list_offline_counterparts(groups, records, instance_ref(one.service, one.instance))

@@ -100,6 +100,11 @@ async def test_online_warns_if_the_instance_was_registered_as_disabled(registry)
     assert "still receives no traffic" in await output_of(registry, "online", "orders", KEY)
 
 
+async def test_online_warns_if_the_instance_is_not_in_the_list(registry):
+    await output_of(registry, "offline", "--absent", "orders", KEY)
+    assert f"run `rollbook explain orders {KEY}`" in await output_of(registry, "online", "orders", KEY)
+
+
 async def test_a_mistyped_instance_is_neither_taken_offline_nor_brought_online(registry):
     speaker = await registry.open_raw_session()
     await speaker.attach()
