@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 
+import aiohttp
 import msgspec
 import pytest
 from tests.support.nacos.relay_scene import CHART_DEFAULTS, UID, OwnInstance, Scene
@@ -11,7 +13,9 @@ from tests.support.platforms.markers import requires_loopback_range
 from tests.support.registry.servers import until
 
 from rollbook.model import Entry
+from rollbook.model.records import Override
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
+from rollbook_registry.naming.model.record_kinds import OverrideChange
 
 pytestmark = [pytest.mark.slow, requires_loopback_range]
 
@@ -22,11 +26,12 @@ KEYS = {"application": f"{OwnInstance.ip}:8080:DEFAULT", "operator": DECLARED.re
 
 
 @pytest.fixture
-async def own(launcher, tmp_path):
+async def own(launcher, tmp_path, request):
+    settings = CHART_DEFAULTS | getattr(request, "param", {})
     async with contextlib.AsyncExitStack() as stack:
         scene = Scene(launcher, stack, tmp_path)
         scene.create_pod(OwnInstance.ip)
-        await scene.start(variables={"IP": OwnInstance.ip}, is_reported=False, **CHART_DEFAULTS)
+        await scene.start(variables={"IP": OwnInstance.ip}, is_reported=False, **settings)
         yield OwnInstance(scene)
 
 
@@ -64,7 +69,7 @@ async def test_one_override_keeps_the_port_offline_under_both_keys(own, first, s
         assert "leak" in str(await administer(own, second, "GET", "explain"))
         await administer(own, *undo)
         assert own.describe() == [(True, {})], undo
-        assert not own.scene.registry.catalog.durable_records.offline_ports
+        assert len(own.scene.registry.catalog.durable_records.overrides_by_port) == ("PUT" in undo)
 
 
 @pytest.mark.parametrize("is_reported", [True, False], ids=["reported", "operator down"])
@@ -127,24 +132,51 @@ async def test_port_stays_offline_when_its_instance_cluster_changes(own):
     await scene.as_operator("POST", f"/services/orders/instances/{key}/online?namespace=shop")
     assert own.describe() == [(True, {})]
     assert not scene.registry.catalog.durable_records.overrides
-    await administer(own, "operator", "PUT", "override", b'{"weight": 2}')
-    assert await scene.as_operator("GET", "/overrides?namespace=shop&present=true") == {"overrides": []}
 
 
-async def test_changing_the_weight_of_a_counterpart_does_not_bring_it_online(own):
+async def test_pod_cannot_replace_a_weight_that_an_administrator_set_under_another_key(own):
     await own.register("grpc")
+    await administer(own, "operator", "PUT", "override", b'{"weight": 2, "metadata": {"a": "b"}}')
+    for _ in range(2):
+        assert await own.relayed("PUT", weight="3") == 403
+        assert own.describe() == [(True, {"a": "b"})]
+        await administer(own, "application", "POST", "offline")
+        await administer(own, "application", "POST", "online")
+
+
+@pytest.mark.parametrize("own", [{"nacos_auth": True}], indirect=True)
+async def test_user_changes_the_shared_override_only_while_the_instance_has_no_owner(own):
+    async def send_as_user(method, route):
+        path = f"/services/orders/instances/{KEYS['application']}/{route}?namespace=shop"
+        return (await own.scene.registry.request(method, path, headers=login))[0]
+
+    login = {"Authorization": aiohttp.encode_basic_auth("ann", "correct horse battery")}
+    await own.scene.as_operator("PUT", "/users/ann", b'{"password": "correct horse battery"}')
+    await own.scene.report_pod(own.ip)
+    await own.register("grpc")
+    await hand_over(own, "operator")
     await administer(own, "operator", "POST", "offline")
-    shown = await administer(own, "application", "PUT", "override", b'{"weight": 2}')
-    assert (shown["instance"]["enabled"], shown["instance"]["weight"]) == (False, 2)
-    await administer(own, "application", "DELETE", "override")
+    assert [await send_as_user("POST", "online"), await send_as_user("DELETE", "override")] == [403, 403]
+    await hand_over(own, "application")
     assert own.describe() == [(False, {})]
+    assert await send_as_user("POST", "online") == 204
+    assert own.describe() == [(True, {})]
+
+
+async def test_concurrent_writes_under_both_keys_keep_the_port_offline(own):
+    await own.register("grpc")
+    for _ in range(5):
+        await asyncio.gather(*(administer(own, publisher, "POST", "offline") for publisher in KEYS))
+        assert own.describe() == [(False, {})]
 
 
 @pytest.mark.parametrize("undo", [("POST", "online"), ("DELETE", "override")])
 async def test_one_request_brings_back_a_port_that_is_offline_under_both_keys(own, undo):
     await own.register("grpc")
-    for publisher in KEYS:
-        await administer(own, publisher, "POST", "offline")
+    await administer(own, "application", "POST", "offline")
+    await own.scene.registry.server.record_service.write_records(
+        OverrideChange(DECLARED.ref, Override(enabled=False))
+    )
     await administer(own, "operator", *undo)
     assert own.describe() == [(True, {})]
     assert not own.scene.registry.catalog.durable_records.overrides

@@ -9,13 +9,15 @@ override an instance that is not registered.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
+from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_if_changed
 from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles
 from rollbook_cli.output.formats import output_option, print_result, select_fields
@@ -29,11 +31,15 @@ from rollbook_cli.services.metadata_and_check_options import change_metadata, me
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.traffic_warnings import warn_before_offline, warn_if_still_without_traffic
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
-from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
+from rollbook_common.api.responses import ExplainedInstance, OverrideListed, Overrides, OverrideShown
 from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
+
+_UNREGISTERED_HINT: Final = (
+    "If the instance is not registered, use the key that `rollbook override get` shows."
+)
 
 absent_option = click.option(
     "--absent",
@@ -84,7 +90,9 @@ async def enable_instance(api: ApiClient, service: str, which: str) -> None:
     present = await find_present_keys(api, service, which)
     keys = present or await _find_overridden_keys(api, service, which)
     if not keys:
-        raise click.ClickException(await describe_missing_instance(api, service, which))
+        raise click.ClickException(
+            f"{await describe_missing_instance(api, service, which)} {_UNREGISTERED_HINT}"
+        )
     for key in keys:
         await api.send_json("POST", f"{instance_url_path(service, key)}/online", type(None))
         click.echo(f"Instance {key} of service {service} is no longer marked offline")
@@ -198,16 +206,23 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
 
     INSTANCE is a pod name, pod UID, address, instance ID or instance key.
     """
-    keys = await _find_overridden_keys(api, service, which)
-    if not keys:
+    # A pod's override can be stored under an earlier key of its instance, so try the current keys too.
+    keys = await find_present_keys(api, service, which) + await _find_overridden_keys(api, service, which)
+    has_deleted = False
+    for key in dict.fromkeys(keys):
+        try:
+            await api.send_json("DELETE", f"{instance_url_path(service, key)}/override", type(None))
+        except RefusedError as error:
+            if error.code != "not_found":
+                raise
+        else:
+            has_deleted = True
+            click.echo(f"Override deleted for instance {key} of service {service}")
+    if not has_deleted:
         await print_hints(api, service)
         raise click.ClickException(
-            f"no override found for instance {which} of service {service}. "
-            "Run `rollbook override get` to list all overrides."
+            f"no override found for instance {which} of service {service}. {_UNREGISTERED_HINT}"
         )
-    for key in keys:
-        await api.send_json("DELETE", f"{instance_url_path(service, key)}/override", type(None))
-        click.echo(f"Override deleted for instance {key} of service {service}")
 
 
 @click.group("override", cls=GroupWithGlobalOptions, commands=[get_overrides, set_override, delete_override])
@@ -222,16 +237,29 @@ async def _find_keys_to_override(api: ApiClient, service: str, which: str, *, ab
         raise click.ClickException(f"{missing} If the instance has not registered yet, add --absent.")
     if not keys:
         await print_hints(api, service)
+        await _reject_bare_pod_address(api, service, which)
     return keys or [which]
+
+
+async def _reject_bare_pod_address(api: ApiClient, service: str, key: str) -> None:
+    """Reject the key of a deregistered pod if it lacks the UID, because the override would never apply."""
+    try:
+        found = await api.fetch_json(f"{instance_url_path(service, key)}/explain", ExplainedInstance)
+    except RefusedError:
+        return  # the write reports an invalid key or a missing permission
+    is_pod = any(entry.publisher == "operator" for entry in found.explanation.entries)
+    if is_pod and not parse_instance_key(found.key).owner:
+        raise click.ClickException(
+            f"{key} is the address of a pod, so the key must include the pod's UID: {found.key}:UID. "
+            "To find the UID, run `kubectl get pod NAME -o jsonpath='{.metadata.uid}'`."
+        )
 
 
 async def _find_overridden_keys(api: ApiClient, service: str, which: str) -> list[str]:
     """Return the keys of the overrides that match ``which``, even if their instances are not registered."""
-    present = await find_present_keys(api, service, which)
     scope = (api.scope["namespace"], api.scope["group"], service)
     return [
         each.key
         for each in await fetch_overrides(api)
-        if (each.namespace, each.group, each.service) == scope
-        and (each.key in present or f"{each.key}:".startswith(f"{which}:"))
+        if (each.namespace, each.group, each.service) == scope and f"{each.key}:".startswith(f"{which}:")
     ]

@@ -43,7 +43,11 @@ from rollbook_registry.naming.reports.record_creators import (
     has_administrator_values,
     override_creator_role,
 )
-from rollbook_registry.naming.state.effective_overrides import list_offline_counterparts
+from rollbook_registry.naming.state.effective_overrides import (
+    combine_overrides,
+    find_counterpart_owner,
+    find_counterparts,
+)
 from rollbook_registry.naming.state.pod_ownership import (
     NO_POD,
     can_belong_to,
@@ -58,7 +62,7 @@ from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondi
 from rollbook_registry.storage.dry_run import is_dry_run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterator
 
     from rollbook.model import Entry, EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
@@ -246,10 +250,17 @@ class RecordWriter:
     # --- overrides -------------------------------------------------------------------------------------
 
     def select_override(self, ref: EntryRef, stored: Override | None) -> Override | None:
-        """Return the override that a write builds on, or ``None`` if the stored override does not apply."""
+        """Return the override that a write builds on, or ``None`` if no override applies."""
+        own = select_override(self._catalog.groups, ref, stored, pod=self._find_client_pod(ref))
+        return combine_overrides(own, self._find_counterparts(ref))
+
+    def _find_counterparts(self, ref: EntryRef) -> dict[EntryRef, Override]:
+        return find_counterparts(self._catalog.groups, self._records, ref, pod=self._find_client_pod(ref))
+
+    def _find_client_pod(self, ref: EntryRef) -> str:
         is_application = CURRENT_IDENTITY.get().role in {Role.POD, Role.NACOS_ANONYMOUS}
         pod = self._choose_override_pod(ref) if is_application else ""
-        return select_override(self._catalog.groups, ref, stored, pod="" if pod == NO_POD else pod)
+        return "" if pod == NO_POD else pod
 
     def _choose_override_pod(self, ref: EntryRef) -> str:
         """Return the UID of the pod to record in an override that the current client writes.
@@ -269,22 +280,19 @@ class RecordWriter:
         self, ref: EntryRef, stored: Override | None, *, only_enabled: bool = False
     ) -> None:
         self._check_may_change(self.find_persistent_instance(ref))
-        current, counterparts = self.select_override(ref, stored), self._list_offline_counterparts(ref)
+        current, counterparts = self.select_override(ref, stored), self._find_counterparts(ref)
         # A pod's override stays protected while its instance is not registered, such as during a restart.
         is_for_pod = current is not None and get_override_pod(current) not in {"", NO_POD}
         if (is_for_pod or counterparts) and self._choose_override_pod(ref) == NO_POD:
             raise make_outsider_error(ref.ip)
         identity, roles = CURRENT_IDENTITY.get(), self._service_roles
-        permissions.check_can_change_override(
-            identity, ref, current, service_roles=roles, only_enabled=only_enabled
-        )
-        for other in counterparts:
+        if identity.role is Role.USER and self.find_persistent_instance(ref) is None:
+            # Users cannot change an instance that has an owner, even through the key of its counterpart.
+            permissions.check_can_act_for_owner(identity, find_counterpart_owner(self._catalog.groups, ref))
+        for each in (current, *counterparts.values()):
             permissions.check_can_change_override(
-                identity, ref, self._records.overrides[other], service_roles=roles, only_enabled=True
+                identity, ref, each, service_roles=roles, only_enabled=only_enabled
             )
-
-    def _list_offline_counterparts(self, ref: EntryRef) -> list[EntryRef]:
-        return list_offline_counterparts(self._catalog.groups, self._records, ref)
 
     def check_native_override(self, ref: EntryRef, wanted: Override) -> None:
         """Limit the overrides that pods and users create. Unlike Nacos updates, these do not expire."""
@@ -323,9 +331,8 @@ class RecordWriter:
     ) -> None:
         stamped = self._authorize_and_stamp(ref, self._records.overrides.get(ref), override)
         self._check_pod_not_ended(ref)
-        await self._commit(OverrideChange(ref, stamped), precondition)
-        if override.enabled:
-            await self._bring_counterparts_online(ref)
+        async with self._replacing_counterparts(ref):
+            await self._commit(OverrideChange(ref, stamped), precondition)
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
         self._check_pod_not_ended(ref)
@@ -334,11 +341,17 @@ class RecordWriter:
             wanted = update(self.select_override(ref, stored.override) or Override())
             return OverrideChange(ref, self._authorize_and_stamp(ref, stored.override, wanted))
 
-        await self._record_service.update_record(OverrideChange(ref, None), update_stored)
-        # Bring the counterparts online only if the update itself enables the instance. To find out, apply
-        # the update to a disabled override.
-        if self._list_offline_counterparts(ref) and update(Override(enabled=False)).enabled:
-            await self._bring_counterparts_online(ref)
+        async with self._replacing_counterparts(ref):
+            await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+
+    @contextlib.asynccontextmanager
+    async def _replacing_counterparts(self, ref: EntryRef) -> AsyncIterator[None]:
+        """Delete the overrides of an instance's counterparts after the enclosed write has succeeded."""
+        replaced = self._find_counterparts(ref)
+        yield
+        for other, override in replaced.items():
+            # Keep an override that has changed, so that concurrent writes cannot delete each other's results.
+            await self.delete_override_if(other, condition=override.__eq__)
 
     def _authorize_and_stamp(self, ref: EntryRef, stored: Override | None, wanted: Override) -> Override:
         before = self.select_override(ref, stored) or Override()
@@ -355,6 +368,8 @@ class RecordWriter:
         pod, groups = self._choose_override_pod(ref), self._catalog.groups
         if pod != NO_POD and not (find_current_pod(groups, ref) or can_belong_to(groups, ref, pod)):
             pod = ""  # an unreported pod registered without its relay, so only the address identifies it
+        if not ref.owner and (counterparts := self._find_counterparts(ref)):
+            pod = next(iter(counterparts)).owner  # an override keeps its pod when it moves to another key
         stamped = msgspec.structs.replace(
             wanted,
             reason=reason,
@@ -368,20 +383,18 @@ class RecordWriter:
 
     async def bring_online(self, ref: EntryRef) -> None:
         """Undo ``offline`` for an instance and its counterparts, and keep their weight and metadata."""
-        await self._undo_offline(ref)
-        await self._bring_counterparts_online(ref)
+        # Decide once, because an override that enables the instance can be stored under any of the keys.
+        keeps_enabled = self._is_registered_as_disabled(ref)
+        for each in (ref, *self._find_counterparts(ref)):
+            await self._undo_offline(each, keeps_enabled=keeps_enabled)
 
-    async def _bring_counterparts_online(self, ref: EntryRef) -> None:
-        for other in self._list_offline_counterparts(ref):
-            await self._undo_offline(other)
-
-    async def _undo_offline(self, ref: EntryRef) -> None:
+    async def _undo_offline(self, ref: EntryRef, *, keeps_enabled: bool) -> None:
         def update_stored(stored: OverrideChange) -> OverrideChange | None:
             override = stored.override
             self.check_may_override(ref, override, only_enabled=True)
             if override is None or override.enabled is None:
                 return None
-            if override.enabled and self._is_registered_as_disabled(ref):
+            if override.enabled and keeps_enabled:
                 return None  # clearing the flag would take the instance out of service
             return OverrideChange(ref, restore_online_state(override))
 
@@ -394,10 +407,8 @@ class RecordWriter:
 
     async def delete_override(self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL) -> None:
         self.check_may_override(ref, self._records.overrides.get(ref))
-        was_offline = self._records.overrides.get(ref, Override()).enabled is False
-        await self._commit(OverrideChange(ref, None), precondition)
-        if was_offline:
-            await self._bring_counterparts_online(ref)
+        async with self._replacing_counterparts(ref):
+            await self._commit(OverrideChange(ref, None), precondition)
 
     async def delete_override_if(self, ref: EntryRef, *, condition: Callable[[Override], bool]) -> bool:
         """Delete the stored override if it satisfies ``condition``. Return whether it was deleted."""

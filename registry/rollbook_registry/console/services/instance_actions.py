@@ -179,7 +179,7 @@ class InstanceActions:
             back=make_instance_url(service, ref.key),
             version=compute_version(override),
             deletion=f"{make_instance_url(service, ref.key)}/override/delete"
-            if ref in self._records.overrides
+            if stored is not None or override != Override()
             else "",
         )
 

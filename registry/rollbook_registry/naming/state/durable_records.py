@@ -19,7 +19,7 @@ from rollbook_registry.naming.model.record_kinds import (
     PERSISTENT_INSTANCES,
     SERVICE_SETTINGS,
 )
-from rollbook_registry.naming.state.pod_ownership import get_offline_pod
+from rollbook_registry.naming.state.pod_ownership import get_overridden_pod
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef
@@ -49,8 +49,8 @@ class DurableRecords:
         self.overrides = self.of_kind(OVERRIDES)
         self.service_settings = self.of_kind(SERVICE_SETTINGS)
         self.namespaces = self.of_kind(NAMESPACES)
-        self.offline_ports: dict[tuple[str, ServiceKey, int], set[EntryRef]] = {}
-        """The overrides that take the instances of pods offline, indexed by pod UID, service, and port."""
+        self.overrides_by_port: dict[tuple[str, ServiceKey, int], set[EntryRef]] = {}
+        """The keys of the overrides that belong to pods, indexed by pod UID, service, and port."""
         self.service_metadata_size = 0
         """Total size of the metadata of all services, in bytes."""
         self.override_metadata_size = 0
@@ -88,13 +88,13 @@ class DurableRecords:
         """Store or delete an override, update the index and the total size, and return the old override."""
         previous = self.set_record(OVERRIDES, ref, override)
         self.override_metadata_size += override_size(override) - override_size(previous)
-        if pod := get_offline_pod(ref, previous):
+        if pod := get_overridden_pod(ref, previous):
             port = (pod, ref.service_key, ref.port)
-            self.offline_ports[port].remove(ref)
-            if not self.offline_ports[port]:
-                del self.offline_ports[port]
-        if pod := get_offline_pod(ref, override):
-            self.offline_ports.setdefault((pod, ref.service_key, ref.port), set()).add(ref)
+            self.overrides_by_port[port].remove(ref)
+            if not self.overrides_by_port[port]:
+                del self.overrides_by_port[port]
+        if pod := get_overridden_pod(ref, override):
+            self.overrides_by_port.setdefault((pod, ref.service_key, ref.port), set()).add(ref)
         return previous
 
     def settings_for_instance(self, ref: EntryRef) -> ServiceSettings | None:

@@ -1,11 +1,12 @@
-"""Combines an instance's own override with the offline state of its counterparts.
+"""Finds the override for a pod's port, even if it is stored under another instance key.
 
 A pod's port can appear under several instance keys in one service. The operator or the sidecar registers it
 with an owner, the application registers it without one, and its instance cluster can change. These instances
 are *counterparts*. One can replace another when an annotation or a node label changes, or the operator fails.
 
-Taking an instance offline therefore also takes its counterparts offline. They stay offline even after the
-original instance is deregistered. The weight and metadata apply only to the instance that the override names.
+Counterparts therefore share an override. Each write moves the override to the key that the write names, so a
+port normally has only one. An older registry, or an interrupted or concurrent write, can leave several. In
+that case, the instance's own override takes precedence, but any of the overrides can keep it offline.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from rollbook.model.records import Override
 from rollbook_registry.naming.model.merge import ListedInstance, group_key
 from rollbook_registry.naming.model.overrides import apply_override, instance_ref
-from rollbook_registry.naming.state.pod_ownership import find_current_pod, get_offline_pod, select_override
+from rollbook_registry.naming.state.pod_ownership import find_current_pod, get_overridden_pod, select_override
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef
+    from rollbook.model.records import Override
     from rollbook_registry.naming.model.merge import GroupKey, ListedInstances
     from rollbook_registry.naming.state.durable_records import DurableRecords
     from rollbook_registry.naming.state.entry_groups import EntryGroups
@@ -29,13 +30,16 @@ if TYPE_CHECKING:
 def find_override(groups: EntryGroups, records: DurableRecords, ref: EntryRef) -> Override | None:
     """Return the override that is in effect for an instance, which can differ from the stored override."""
     own = select_override(groups, ref, records.overrides.get(ref))
-    counterparts = list_offline_counterparts(groups, records, ref)
-    if not counterparts or (own is not None and own.enabled is False):
+    return combine_overrides(own, find_counterparts(groups, records, ref))
+
+
+def combine_overrides(own: Override | None, counterparts: dict[EntryRef, Override]) -> Override | None:
+    if not counterparts:
         return own
-    # Report the reason and the author of the override that keeps the instance offline.
-    values = own or Override()
-    offline = records.overrides[counterparts[0]]
-    return msgspec.structs.replace(offline, weight=values.weight, metadata=values.metadata)
+    chosen = own or counterparts[max(counterparts, key=lambda other: (counterparts[other].at, other.key))]
+    if any(each.enabled is False for each in counterparts.values()):
+        return msgspec.structs.replace(chosen, enabled=False)
+    return chosen
 
 
 def apply_overrides(groups: EntryGroups, records: DurableRecords, listed: ListedInstances) -> ListedInstances:
@@ -47,16 +51,28 @@ def apply_overrides(groups: EntryGroups, records: DurableRecords, listed: Listed
     return tuple(result)
 
 
-def list_offline_counterparts(groups: EntryGroups, records: DurableRecords, ref: EntryRef) -> list[EntryRef]:
-    """Return the keys of the overrides that have taken an instance's counterparts offline."""
-    if not records.offline_ports or ref in records.persistent_instances:
-        return []
-    pod = ref.owner or find_current_pod(groups, ref)
-    if not pod and (reported := groups.nacos_pods.find_pod_at(ref.ip)):
-        pod = reported.uid
-    offline = records.offline_ports.get((pod, ref.service_key, ref.port), ())
-    found = [other for other in offline if _are_counterparts(groups, pod, ref, other)]
-    return sorted(found, key=lambda other: other.key)
+def find_counterparts(
+    groups: EntryGroups, records: DurableRecords, ref: EntryRef, *, pod: str = ""
+) -> dict[EntryRef, Override]:
+    """Return the stored overrides of an instance's counterparts. See `select_override` for ``pod``."""
+    if not records.overrides_by_port or ref in records.persistent_instances:
+        return {}
+    pod = ref.owner or pod or _find_pod(groups, ref)
+    others = records.overrides_by_port.get((pod, ref.service_key, ref.port), ())
+    return {other: records.overrides[other] for other in others if _are_counterparts(groups, pod, ref, other)}
+
+
+def find_counterpart_owner(groups: EntryGroups, ref: EntryRef) -> str:
+    """Return the pod's UID if the operator or the sidecar has also registered an application's port."""
+    pod = _find_pod(groups, ref)
+    group = groups.get(pod)
+    ports = {(e.ref.service_key, e.ref.port) for e in group.entries} if group is not None else set()
+    return pod if (ref.service_key, ref.port) in ports else ""
+
+
+def _find_pod(groups: EntryGroups, ref: EntryRef) -> str:
+    reported = groups.nacos_pods.find_pod_at(ref.ip)
+    return find_current_pod(groups, ref) or (reported.uid if reported is not None else "")
 
 
 def _are_counterparts(groups: EntryGroups, pod: str, ref: EntryRef, other: EntryRef) -> bool:
@@ -70,8 +86,8 @@ def _are_counterparts(groups: EntryGroups, pod: str, ref: EntryRef, other: Entry
 
 
 def list_counterpart_groups(groups: EntryGroups, ref: EntryRef, override: Override | None) -> list[GroupKey]:
-    """If an override takes an instance offline, return the groups that may contain its counterparts."""
-    pod = get_offline_pod(ref, override)
+    """Return the groups that may contain the counterparts of an overridden instance."""
+    pod = get_overridden_pod(ref, override)
     if not pod:
         return []
     if not ref.owner:
@@ -87,7 +103,7 @@ def is_in_effect(groups: EntryGroups, records: DurableRecords, ref: EntryRef) ->
     if is_listed and select_override(groups, ref, stored):
         return True
     return any(
-        ref in list_offline_counterparts(groups, records, instance_ref(one.service, one.instance))
+        ref in find_counterparts(groups, records, instance_ref(one.service, one.instance))
         for group in filter(None, map(groups.get, list_counterpart_groups(groups, ref, stored)))
         for one in group.listed
     )

@@ -85,9 +85,9 @@ def get_override_pod(override: Override) -> str:
     return override.pod if override.pod_at == override.at else ""
 
 
-def get_offline_pod(ref: EntryRef, override: Override | None) -> str:
-    """Return the UID of the pod whose instance an override takes offline, or an empty string."""
-    if override is None or override.enabled is not False:
+def get_overridden_pod(ref: EntryRef, override: Override | None) -> str:
+    """Return the UID of the pod that an override or its key names, or an empty string."""
+    if override is None:
         return ""
     pod = ref.owner or get_override_pod(override)
     return "" if pod == NO_POD else pod

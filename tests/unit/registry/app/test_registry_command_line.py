@@ -20,6 +20,7 @@ from tests.support.registry.servers import until
 
 from rollbook import protocol
 from rollbook_cli.commands import main
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
 pytestmark = pytest.mark.slow
@@ -103,6 +104,45 @@ async def test_online_warns_if_the_instance_was_registered_as_disabled(registry)
 async def test_online_warns_if_the_instance_is_not_in_the_list(registry):
     await output_of(registry, "offline", "--absent", "orders", KEY)
     assert f"run `rollbook explain orders {KEY}`" in await output_of(registry, "online", "orders", KEY)
+
+
+async def test_override_follows_a_pod_to_another_instance_cluster(registry):
+    operator = await registry.client(kind="operator", epoch=1)
+    entries = [an_entry(owner="1f", ready=True, cluster=cluster) for cluster in "abcd"]
+
+    def describe():
+        service = registry.catalog.get_service(entries[0].service_key)
+        return [(i.cluster, i.enabled, i.weight, i.metadata) for i in service.instances.values()]
+
+    async def move_to(index):
+        operator.remove(entries[index - 1].ref)
+        operator.put(entries[index])
+        await until(lambda: [each[0] for each in describe()] == [entries[index].cluster])
+
+    operator.put(entries[0])
+    await until(lambda: "1f" in registry.catalog.groups)
+    await output_of(registry, "override", "set", "orders", "1f", "--weight", "0.1")
+    await move_to(1)
+    assert describe() == [("b", True, 0.1, {})]
+    await output_of(registry, "offline", "orders", "1f")
+    await move_to(2)
+    await output_of(registry, "override", "set", "orders", "1f", "--metadata", "a=b")
+    assert describe() == [("c", False, 0.1, {"a": "b"})]
+    assert list(registry.catalog.durable_records.overrides) == [entries[2].ref]
+    await move_to(3)
+    await output_of(registry, "online", "orders", "1f")
+    assert describe() == [("d", True, 0.1, {"a": "b"})]
+    await output_of(registry, "override", "delete", "orders", "1f")
+    assert describe() == [("d", True, 1.0, {})]
+
+
+async def test_offline_rejects_the_address_of_a_deregistered_pod_without_its_uid(registry):
+    operator = await registry.client(kind="operator", epoch=1)
+    operator.put(an_entry(owner="1f", ready=False, metadata={NOT_LISTED_KEY: "register is false"}))
+    await until(lambda: "1f" in registry.catalog.groups)
+    status, output = await run_command(registry, "offline", "--absent", "orders", "10.0.0.1:8080")
+    assert (status, f"{KEY}:UID" in output, registry.catalog.durable_records.overrides) == (1, True, {})
+    assert "marked offline" in await output_of(registry, "offline", "--absent", "orders", f"{KEY}:1f")
 
 
 async def test_a_mistyped_instance_is_neither_taken_offline_nor_brought_online(registry):

@@ -145,7 +145,7 @@ class OverridesApi:
         """Get an instance's override.
 
         The response omits values that were not written for the pod that now has the instance's address.
-        If the pod's port was taken offline under another instance key, the response shows that state.
+        If the override for a pod's port is stored under another instance key, the response has no ETag.
         """
         self._record_service.check_records_known()
         ref = parameters.build_instance_ref(values)
@@ -219,23 +219,21 @@ class OverridesApi:
         return find_listed_instance(self._registry.catalog, ref)
 
     def _check_override_exists(self, ref: EntryRef) -> None:
-        if ref not in self._records.overrides:
+        if ref not in self._records.overrides and self._registry.catalog.find_override(ref) is None:
             raise Problem(
                 "not_found", f"instance {ref.key} of service {ref.service} has no override", field="key"
             )
 
     def _make_override_response(self, ref: EntryRef, *, with_author: bool = True) -> web.Response:
-        override = self._records.overrides.get(ref)
-        if override is None:
+        stored, effective = self._records.overrides.get(ref), self._registry.catalog.find_override(ref)
+        if stored is None and effective is None:
             raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
         # Omit values that do not apply to the current pod. Otherwise, a client that edits the override would
         # apply them to that pod.
-        shown = _present_override(
-            self._registry.catalog.find_override(ref) or Override(), with_author=with_author
-        )
+        shown = _present_override(effective or Override(), with_author=with_author)
         return make_json_response(
             OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref)),
-            headers={"ETag": compute_etag(override)},
+            headers={} if stored is None else {"ETag": compute_etag(stored)},
         )
 
 

@@ -76,7 +76,7 @@ class InstanceOverrides:
         overrides = self._registry.catalog.durable_records.overrides
         async for ref in paced(refs):
             current = self._record_writer.select_override(ref, overrides.get(ref))
-            self._record_writer.check_may_override(ref, current)
+            self._record_writer.check_may_override(ref, overrides.get(ref))
             self.apply_override_change(current or Override(), change)
 
     @staticmethod

@@ -656,7 +656,7 @@ class InstanceHandlers:
             raise NacosError(
                 f"instance {ref.ip}:{ref.port} of {grouped_service_name(ref.service_key)} belongs to pod "
                 f"{found[0].owner} and cannot be changed through the Nacos API; "
-                "edit the pod's annotations instead",
+                "edit the pod's annotations instead, or use `rollbook offline` and `rollbook online`",
                 status=403,
                 code=NacosErrorCode.DENIED,
             )
