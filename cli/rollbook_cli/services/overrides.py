@@ -65,7 +65,8 @@ async def disable_instance(api: ApiClient, service: str, which: str, reason: str
     the pod's ports.
 
     The instance stays offline until you run `rollbook online`, even if the instance or the registry restarts.
-    If the pod is annotated, its replacement starts online. This command requires a registry (--at).
+    If the pod has rollbook.io/register or rollbook.io/nacos-client, a replacement pod starts online.
+    This command requires a registry (--at).
 
     The command prints a warning, but continues, if the service would have no healthy instance left.
     """
@@ -74,8 +75,7 @@ async def disable_instance(api: ApiClient, service: str, which: str, reason: str
     for key in keys:
         path = f"{instance_url_path(service, key)}/offline"
         answer = await api.send_json("POST", path, OverrideShown, {"reason": reason})
-        later = "" if answer.instance is not None else " (takes effect when the instance registers)"
-        click.echo(f"Instance {answer.key} of service {service} marked offline{later}")
+        click.echo(f"Instance {answer.key} of service {service} marked offline{_describe_condition(answer)}")
 
 
 @api_command("online")
@@ -194,7 +194,7 @@ async def set_override(
         await warn_before_offline(api, service, keys)
     for key in keys:
         answer = await retry_if_changed(f"the override of instance {key}", partial(read_and_write, key))
-        values = format_override(answer.override)
+        values = format_override(answer.override) + _describe_condition(answer)
         click.echo(f"Override set for instance {answer.key} of service {service}: {values}")
 
 
@@ -206,7 +206,8 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
 
     INSTANCE is a pod name, pod UID, address, instance ID or instance key.
     """
-    # A pod's override can be stored under an earlier key of its instance, so try the current keys too.
+    # The override may be stored under a key that the instance no longer uses. The registry also finds it by
+    # the current key, so try both.
     keys = await find_present_keys(api, service, which) + await _find_overridden_keys(api, service, which)
     has_deleted = False
     for key in dict.fromkeys(keys):
@@ -230,6 +231,18 @@ def override_commands() -> None:
     """Override an instance's weight, metadata or enabled state."""
 
 
+def _describe_condition(answer: OverrideShown) -> str:
+    """Say when the override of an absent instance takes effect, because its key cannot be verified yet."""
+    if answer.instance is not None:
+        return ""
+    if parse_instance_key(answer.key).owner:
+        return " (takes effect when the instance registers)"
+    return (
+        " (takes effect only if an instance registers with exactly this key; for a pod with "
+        "rollbook.io/register, the key must end with the pod's UID)"
+    )
+
+
 async def _find_keys_to_override(api: ApiClient, service: str, which: str, *, absent: bool) -> list[str]:
     keys = await find_present_keys(api, service, which)
     if not keys and not absent:
@@ -242,11 +255,11 @@ async def _find_keys_to_override(api: ApiClient, service: str, which: str, *, ab
 
 
 async def _reject_bare_pod_address(api: ApiClient, service: str, key: str) -> None:
-    """Reject the key of a deregistered pod if it lacks the UID, because the override would never apply."""
+    """Reject a key that names a deregistered pod without its UID, since the override would never apply."""
     try:
         found = await api.fetch_json(f"{instance_url_path(service, key)}/explain", ExplainedInstance)
     except RefusedError:
-        return  # the write reports an invalid key or a missing permission
+        return  # if the key is invalid or permission is denied, the write that follows reports the error
     is_pod = any(entry.publisher == "operator" for entry in found.explanation.entries)
     if is_pod and not parse_instance_key(found.key).owner:
         raise click.ClickException(

@@ -250,7 +250,7 @@ class RecordWriter:
     # --- overrides -------------------------------------------------------------------------------------
 
     def select_override(self, ref: EntryRef, stored: Override | None) -> Override | None:
-        """Return the override that a write builds on, or ``None`` if no override applies."""
+        """Return the existing override that a write should modify, or ``None`` if no override applies."""
         own = select_override(self._catalog.groups, ref, stored, pod=self._find_client_pod(ref))
         return combine_overrides(own, self._find_counterparts(ref))
 
@@ -287,7 +287,8 @@ class RecordWriter:
             raise make_outsider_error(ref.ip)
         identity, roles = CURRENT_IDENTITY.get(), self._service_roles
         if identity.role is Role.USER and self.find_persistent_instance(ref) is None:
-            # Users cannot change an instance that has an owner, even through the key of its counterpart.
+            # Users cannot change an instance that the operator or a sidecar registered. The application's
+            # instance shares its override, so the same restriction applies.
             permissions.check_can_act_for_owner(identity, find_counterpart_owner(self._catalog.groups, ref))
         for each in (current, *counterparts.values()):
             permissions.check_can_change_override(
@@ -369,7 +370,7 @@ class RecordWriter:
         if pod != NO_POD and not (find_current_pod(groups, ref) or can_belong_to(groups, ref, pod)):
             pod = ""  # an unreported pod registered without its relay, so only the address identifies it
         if not ref.owner and (counterparts := self._find_counterparts(ref)):
-            pod = next(iter(counterparts)).owner  # an override keeps its pod when it moves to another key
+            pod = next(iter(counterparts)).owner  # the new key has no pod UID, so copy it from the old key
         stamped = msgspec.structs.replace(
             wanted,
             reason=reason,
@@ -383,7 +384,8 @@ class RecordWriter:
 
     async def bring_online(self, ref: EntryRef) -> None:
         """Undo ``offline`` for an instance and its counterparts, and keep their weight and metadata."""
-        # Decide once, because an override that enables the instance can be stored under any of the keys.
+        # Check the requested instance and use the result for every key, because the override that enables
+        # the instance may be stored under a counterpart's key.
         keeps_enabled = self._is_registered_as_disabled(ref)
         for each in (ref, *self._find_counterparts(ref)):
             await self._undo_offline(each, keeps_enabled=keeps_enabled)

@@ -1,12 +1,12 @@
 """Finds the override for a pod's port, even if it is stored under another instance key.
 
-A pod's port can appear under several instance keys in one service. The operator or the sidecar registers it
-with an owner, the application registers it without one, and its instance cluster can change. These instances
-are *counterparts*. One can replace another when an annotation or a node label changes, or the operator fails.
+A pod's port can appear under several instance keys in one service. The key includes an owner if the operator
+or the sidecar registered the port, but not if the application did. It also includes the instance cluster,
+which can change. Instances that represent the same port are *counterparts*, and they share an override.
 
-Counterparts therefore share an override. Each write moves the override to the key that the write names, so a
-port normally has only one. An older registry, or an interrupted or concurrent write, can leave several. In
-that case, the instance's own override takes precedence, but any of the overrides can keep it offline.
+Each write stores the override under the requested key and deletes it from the other keys. An older registry
+version, or an interrupted or concurrent write, can leave several overrides. The override under the instance's
+own key then takes precedence, but the instance stays offline if any of the overrides disables it.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ def get_override_pod(override: Override) -> str:
 
 
 def get_overridden_pod(ref: EntryRef, override: Override | None) -> str:
-    """Return the UID of the pod that an override or its key names, or an empty string."""
+    """Return the pod UID in the override or in its key, or an empty string if neither contains a UID."""
     if override is None:
         return ""
     pod = ref.owner or get_override_pod(override)
