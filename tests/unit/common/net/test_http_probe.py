@@ -152,16 +152,20 @@ async def test_closing_the_connection_before_the_final_response_fails(caller, re
     ],
 )
 async def test_an_endless_response_is_abandoned_and_uses_bounded_memory(caller, start, repeated, reason):
-    chunks = itertools.chain([start], itertools.repeat(repeated * (65536 // len(repeated))))
-    tracemalloc.start()
-    try:
-        failure = await probe(caller, chunks)
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert reason in failure
-    assert bool(failure) is bool(reason)
-    assert peak < 2 * 1024 * 1024
+    # Measure twice, because Python occasionally reallocates its table of interned strings. In a process that
+    # has run many tests, that table alone exceeds the limit.
+    peaks = []
+    for _ in range(2):
+        chunks = itertools.chain([start], itertools.repeat(repeated * (65536 // len(repeated))))
+        tracemalloc.start()
+        try:
+            failure = await probe(caller, chunks)
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+        assert reason in failure
+        assert bool(failure) is bool(reason)
+    assert min(peaks) < 2 * 1024 * 1024
 
 
 async def test_redirects_pass_a_health_check_but_fail_a_reload(caller):
