@@ -26,7 +26,7 @@ from rollbook_operator.core.pod_entries import (
 from rollbook_operator.core.pod_report_builder import is_nacos_pod
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
 
 # Reasons for excluding a pod from all services. They are stored under NOT_LISTED_KEY and shown to users.
@@ -97,3 +97,20 @@ def create_exclusion_entries(
         return tuple(check_entry(entry) for entry in entries)
     except Problem:
         return ()  # no exclusion is needed, because the sidecar's registration is just as invalid
+
+
+def explain_incomplete_exclusion(pod: Mapping[str, Any], exclusions: Sequence[Entry]) -> str:
+    """Return a warning if a pod has ``register: "false"`` but its application registers itself.
+
+    Such a pod cannot be excluded from all services, because "false" is also the annotation's default value,
+    which some manifests state explicitly.
+    """
+    given = pod["metadata"].get("annotations") or {}
+    if given.get(pod_annotations.REGISTER, "").strip() != "false" or not is_nacos_pod(pod):
+        return ""
+    excluded = ", ".join(f"port {entry.port} of service {entry.service}" for entry in exclusions)
+    effect = f"stops traffic only to {excluded}, not to other" if excluded else "does not stop traffic to"
+    return (
+        f'{pod_annotations.REGISTER}: "false" {effect} instances that the application registers through its '
+        f"Nacos client; to take them out of service, run `rollbook offline SERVICE {pod['metadata']['name']}`"
+    )

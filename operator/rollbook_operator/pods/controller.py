@@ -29,6 +29,7 @@ from rollbook_common.program.pacing import Pacer
 from rollbook_operator import retry
 from rollbook_operator.core import desired_state, pod_annotations
 from rollbook_operator.core.desired_state import PodState, diff_entries
+from rollbook_operator.core.excluded_pods import explain_incomplete_exclusion
 from rollbook_operator.core.pod_annotations import list_webhook_warnings
 from rollbook_operator.core.pod_entries import sidecar_services
 from rollbook_operator.core.pod_report_builder import has_lost_readiness, read_timestamp
@@ -36,6 +37,7 @@ from rollbook_operator.kube_clients.event_recorder import (
     BAD_ANNOTATION,
     BAD_REGISTRATION,
     REGISTRATION_REFUSED,
+    ObjectReference,
 )
 from rollbook_operator.pods.missing_configs import explain_missing_configs
 from rollbook_operator.pods.missing_sidecar import explain_missing_sidecar
@@ -167,6 +169,7 @@ class TrackedPod:
     services: Mapping[str, tuple[EntryRef, ...]] = dataclasses.field(default_factory=dict)
     selected: SelectedPod | None = None
     refusal: str = ""
+    exclusion_warning: str = ""
     lacks_configs: bool = False
     starting_since: float = 0.0
 
@@ -412,6 +415,7 @@ class PodController:
         self._update_entries(changes, known, desired, reconciling=observed.reconciling, queued_at=queued_at)
         self._finish_if_confirmed(uid)
         self._report_injection_problems(observed.pod, known, desired)
+        self._report_incomplete_exclusion(observed.pod, known, desired)
         known.starting_since = _read_starting_time(observed.pod)
         # A rollout needs the health of every pod that can read configurations, even if it has no instances.
         changes.health[uid] = _read_health(observed.pod) if desired.uses_rollbook else None
@@ -429,6 +433,18 @@ class PodController:
         known.lacks_configs = bool(note)
         for warning in list_webhook_warnings(pod["metadata"]):
             self._warn(uid, known, "InjectionWarning", warning)
+
+    def _report_incomplete_exclusion(
+        self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState
+    ) -> None:
+        """Warn each time that the annotation is turned off, because an earlier Event may have expired."""
+        if desired.state is not PodState.ACTIVE or known.is_undecided:
+            return
+        note = explain_incomplete_exclusion(pod, desired.entries)
+        if note and note != known.exclusion_warning:
+            regarding = ObjectReference("v1", "Pod", known.namespace, known.name, desired.uid)
+            self._event_recorder.record_event(regarding, reason="SelfRegistered", note=note, is_warning=True)
+        known.exclusion_warning = note
 
     def _update_nacos_pod(self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState) -> None:
         # If the operator does not register the pod, the gate must wait for the application to register

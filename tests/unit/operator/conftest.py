@@ -210,6 +210,9 @@ class FakeEventRecorder:
     def record_pod_warning(self, *, namespace, name, uid, reason, note):
         self.notes.append((uid, reason, note))
 
+    def record_event(self, regarding, *, reason, note, is_warning):
+        self.notes.append((regarding.uid, reason, note))
+
 
 class FakeReadinessGates:
     def __init__(self):

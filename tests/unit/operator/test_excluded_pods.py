@@ -193,3 +193,17 @@ async def test_gate_of_an_excluded_pod_opens(rig, pod):
     assert exclusion_reason(entries) == REASON_NOT_REQUESTED
     rig.controller.handle_entry_event(Confirmed(tuple(entry.ref for entry in entries)))
     assert rig.gates.opened == [("shop", "orders-1", "uid-orders-1")]
+
+
+@pytest.mark.parametrize("was_registered", [False, True])
+async def test_nacos_pod_gets_a_warning_each_time_that_registration_is_turned_off(rig, pod, was_registered):
+    rig.controller._registrations.is_complete = True
+    nacos = {"rollbook.io/nacos-client": "spring"}
+    on, off = REQUESTED | nacos, REQUESTED | nacos | {REGISTER: "false"}
+    steps = [(nacos, 0), (REQUESTED | {REGISTER: "false"}, 0), (off, 1), (off, 1), (on, 1), (off, 2)]
+    for version, (given, expected) in enumerate(steps, 1):
+        await evaluate(rig, with_sidecar(pod, given) if was_registered else pod(annotations=given), version)
+        notes = [note for _, reason, note in rig.events.notes if reason == "SelfRegistered"]
+        assert len(notes) == expected
+    assert ("only to port 8080 of service orders" if was_registered else "does not stop traffic") in notes[0]
+    assert "`rollbook offline SERVICE orders-1`" in notes[0]
