@@ -15,6 +15,8 @@ from tests.support.registry.servers import until
 from rollbook.model import Entry
 from rollbook.model.records import Override
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
+from rollbook_registry.auth.core.identity import make_user_identity
+from rollbook_registry.console.framework.allowed_actions import Abilities
 from rollbook_registry.naming.model.record_kinds import OverrideChange
 
 pytestmark = [pytest.mark.slow, requires_loopback_range]
@@ -150,6 +152,12 @@ async def test_user_changes_the_shared_override_only_while_the_instance_has_no_o
         path = f"/services/orders/instances/{KEYS['application']}/{route}?namespace=shop"
         return (await own.scene.registry.request(method, path, headers=login))[0]
 
+    def is_offered_in_console():
+        can = Abilities(own.scene.registry.server.service_access, own.scene.registry.catalog)
+        return can.take_offline(
+            make_user_identity("ann", admin=False), DECLARED.service_key, KEYS["application"]
+        )
+
     login = {"Authorization": aiohttp.encode_basic_auth("ann", "correct horse battery")}
     await own.scene.as_operator("PUT", "/users/ann", b'{"password": "correct horse battery"}')
     await own.scene.report_pod(own.ip)
@@ -157,7 +165,9 @@ async def test_user_changes_the_shared_override_only_while_the_instance_has_no_o
     await hand_over(own, "operator")
     await administer(own, "operator", "POST", "offline")
     assert [await send_as_user("POST", "online"), await send_as_user("DELETE", "override")] == [403, 403]
+    assert not is_offered_in_console()
     await hand_over(own, "application")
+    assert is_offered_in_console()
     assert own.describe() == [(False, {})]
     assert await send_as_user("POST", "online") == 204
     assert own.describe() == [(True, {})]
@@ -207,3 +217,15 @@ async def test_weight_that_an_administrator_sets_while_the_instance_is_offline_s
     await administer(own, "application", "POST", "online")
     assert own.describe() == [(True, {})]
     assert await own.relayed("PUT", weight="3") == 403
+
+
+async def test_override_is_shared_between_the_addresses_of_a_dual_stack_pod(own):
+    scene, declared = own.scene, msgspec.structs.replace(DECLARED, ip="fd00::7")
+    for ip in (own.ip, declared.ip):
+        await scene.report_pod(ip)
+    await until(lambda: len(scene.registry.catalog.groups.nacos_pods.list_addresses(UID)) == 2)
+    await own.register("grpc")
+    await scene.as_operator("POST", f"/services/orders/instances/{declared.ref.key}/offline?namespace=shop")
+    assert own.describe() == [(False, {})]
+    await administer(own, "application", "POST", "online")
+    assert own.describe() == [(True, {})]

@@ -50,7 +50,7 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
     routes = [
         *InstancesApi(parts.api, persistent, parts.long_polls).routes(),
         *persistent.routes(),
-        *OverridesApi(parts.api, authorizer, records, writer).routes(),
+        *OverridesApi(parts.api, authorizer, records, writer.overrides).routes(),
         *ServiceSettingsApi(parts.api, authorizer, records, writer).routes(),
         *NamespacesApi(parts.api, authorizer, records, writer, parts.configs).routes(),
         *QuotaCheckApi(parts.record_writer).routes(),

@@ -85,7 +85,7 @@ class Console:
             store=context.store,
             has_temporary_records=context.has_temporary_records,
             version=__version__,
-            can=Abilities(self._access, registry.catalog.durable_records),
+            can=Abilities(self._access, registry.catalog),
             dashboard_links=parse_dashboard_links(context.dashboard_links, "--dashboard-links"),
         )
         api = ApiCaller(context.api_routes)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import msgspec
 
 from rollbook.model.records import NACOS_OVERRIDE_REASON, OnlineState, Override
-from rollbook_registry.naming.reports.record_creators import get_override_author
+from rollbook_registry.naming.reports.record_creators import get_override_author, has_weight_or_metadata
 from rollbook_registry.naming.state.pod_ownership import NO_POD, get_override_pod
 
 
@@ -21,7 +21,7 @@ def save_online_state(before: Override, after: Override) -> Override:
     if (after.weight, after.metadata) != (before.weight, before.metadata):
         # The client that changes the weight or metadata remains the author once the instance is online.
         state = OnlineState(enabled=state.enabled, reason=after.reason, made_by=after.made_by)
-    is_needed = after.enabled is False and (state.enabled or _has_weight_or_metadata(after))
+    is_needed = after.enabled is False and (state.enabled or has_weight_or_metadata(after))
     saved = msgspec.structs.replace(state, at=after.at) if is_needed else None
     return msgspec.structs.replace(after, online_state=saved, pod_values=False)
 
@@ -33,7 +33,7 @@ def restore_online_state(override: Override) -> Override | None:
     """
     state = _get_online_state(override)
     enabled = state.enabled if override.enabled is False else None
-    if not enabled and not _has_weight_or_metadata(override):
+    if not enabled and not has_weight_or_metadata(override):
         return None
     return msgspec.structs.replace(
         override,
@@ -55,7 +55,3 @@ def _get_online_state(override: Override) -> OnlineState:
     return OnlineState(
         enabled=override.enabled or None, reason=override.reason, made_by=get_override_author(override)
     )
-
-
-def _has_weight_or_metadata(override: Override) -> bool:
-    return override.weight is not None or bool(override.metadata)

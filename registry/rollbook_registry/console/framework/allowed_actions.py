@@ -14,6 +14,7 @@ from rollbook.model.identifiers import parse_instance_key
 from rollbook.phrases import gettext_noop
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.role_records import WRITE
+from rollbook_registry.discovery.override_access import OverrideAccess
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,13 +23,14 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.naming.state.durable_records import DurableRecords
+    from rollbook_registry.naming.catalog import Catalog
 
 
 class Abilities:
-    def __init__(self, access: ServiceAccess, records: DurableRecords) -> None:
+    def __init__(self, access: ServiceAccess, catalog: Catalog) -> None:
         self._access = access
-        self._records = records
+        self._catalog = catalog
+        self._records = catalog.durable_records
 
     def administer(self, viewer: ClientIdentity) -> bool:
         return not find_refusal(lambda: permissions.check_is_administrator(viewer, "make this change"))
@@ -86,13 +88,8 @@ class Abilities:
 
     def _check_stored_records(self, viewer: ClientIdentity, ref: EntryRef, *, only_enabled: bool) -> None:
         permissions.check_can_change_record(viewer, self._records.persistent_instances.get(ref))
-        permissions.check_can_change_override(
-            viewer,
-            ref,
-            self._records.overrides.get(ref),
-            service_roles=self._access.is_enforced,
-            only_enabled=only_enabled,
-        )
+        access = OverrideAccess(self._catalog, viewer, ref, self._records.overrides.get(ref))
+        access.check_can_change(service_roles=self._access.is_enforced, only_enabled=only_enabled)
 
 
 def find_refusal(check: Callable[[], None]) -> Problem | None:

@@ -53,7 +53,7 @@ def _make_reason_field() -> FormField:
 
 class InstanceActions:
     def __init__(self, registry: Registry, access: ServiceAccess) -> None:
-        self._can = Abilities(access, registry.catalog.durable_records)
+        self._can = Abilities(access, registry.catalog)
         self._registry = registry
         self._records = registry.catalog.durable_records
 
@@ -129,7 +129,7 @@ class InstanceActions:
     async def open_override(self, request: PageRequest) -> Action:
         service, ref = read_instance(request)
         instance = self._find_instance(ref)
-        stored = self._records.overrides.get(ref)
+        stored = self._records.overrides.get(ref) or self._registry.catalog.find_override(ref)
         override = self._registry.catalog.find_override(ref) or Override()
 
         def make_call(values: FormValues) -> ApiCall:
@@ -178,14 +178,12 @@ class InstanceActions:
             result=gettext("Override saved for %(address)s.", address=_format_address(ref)),
             back=make_instance_url(service, ref.key),
             version=compute_version(override),
-            deletion=f"{make_instance_url(service, ref.key)}/override/delete"
-            if stored is not None or override != Override()
-            else "",
+            deletion=f"{make_instance_url(service, ref.key)}/override/delete" if stored is not None else "",
         )
 
     async def open_override_deletion(self, request: PageRequest) -> Action:
         service, ref = read_instance(request)
-        stored = self._records.overrides.get(ref)
+        stored = self._records.overrides.get(ref) or self._registry.catalog.find_override(ref)
         call = make_service_call("delete_override", service, instance=ref.key).if_unchanged(stored)
         return Action(
             title=gettext("Delete override for %(address)s", address=_format_address(ref)),

@@ -159,7 +159,7 @@ def read_service(request: PageRequest) -> ServiceKey:
 
 class SettingsActions:
     def __init__(self, registry: Registry, access: ServiceAccess) -> None:
-        self._can = Abilities(access, registry.catalog.durable_records)
+        self._can = Abilities(access, registry.catalog)
         self._records = registry.catalog.durable_records
 
     def make_pages(self, actions: ActionPages) -> list[Page]:

@@ -72,13 +72,17 @@ def override_creator_role(override: Override) -> str:
     return ANONYMOUS_CREATOR if override.reason == NACOS_OVERRIDE_REASON else ADMINISTRATOR_CREATOR
 
 
+def has_weight_or_metadata(override: Override) -> bool:
+    return override.weight is not None or bool(override.metadata)
+
+
 def has_administrator_values(override: Override) -> bool:
     """Return whether an administrator has set a weight or metadata through the native API.
 
     Nacos instance updates are excluded, because applications expect to be able to replace them.
     """
     return (
-        (override.weight is not None or bool(override.metadata))
+        has_weight_or_metadata(override)
         and override_creator_role(override) in {ADMINISTRATOR_CREATOR, OPERATOR_CREATOR}
         and override.reason != NACOS_OVERRIDE_REASON
     )

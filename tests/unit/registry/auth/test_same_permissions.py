@@ -19,7 +19,7 @@ from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.discovery import record_writer
+from rollbook_registry.discovery import override_writer
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.naming.model.record_kinds import OverrideChange
 
@@ -248,7 +248,7 @@ async def test_user_without_an_enforced_role_cannot_override_an_unknown_instance
 
 @pytest.mark.parametrize("service_roles", [False, True])
 async def test_users_can_create_a_limited_number_of_overrides(start, monkeypatch, service_roles):
-    monkeypatch.setattr(record_writer, "MAX_CLIENT_OVERRIDES", 1)
+    monkeypatch.setattr(override_writer, "MAX_CLIENT_OVERRIDES", 1)
     probe = await start_probe(start, service_roles=service_roles)
     for name, request in (("orders", REGISTER), ("orders", OFFLINE), ("NAME", REGISTER)):
         assert await probe.is_allowed("editor", request, name)

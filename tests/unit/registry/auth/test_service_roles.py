@@ -130,7 +130,7 @@ async def start_with_roles(start, **settings):
         harness.register(key)
         persistent = msgspec.structs.replace(make_entry(key, 5432), ephemeral=False)
         await writer.write_persistent_instance(PersistentInstance(entry=persistent))
-        await writer.write_override(persistent.ref, Override(weight=2.0))
+        await writer.overrides.write_override(persistent.ref, Override(weight=2.0))
         await writer.write_service_settings(key, ServiceSettings(protect_threshold=0.5))
     harness.registry.core.complete_initial_sync()
     return harness

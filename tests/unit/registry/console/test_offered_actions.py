@@ -39,7 +39,7 @@ async def fill(registry):
     fill_with_pods(registry)
     entry = Entry(service="orders", ip="10.0.0.1", port=80)
     registry.core.register_http_instance(http_lease_id(entry), entry)
-    await server.record_writer.write_override(entry.ref, Override(enabled=False))
+    await server.record_writer.overrides.write_override(entry.ref, Override(enabled=False))
     database = Entry(service="db", ip="127.0.0.1", port=5432, ephemeral=False)
     await server.record_writer.write_persistent_instance(
         PersistentInstance(entry=database, check=Check(type="none"))

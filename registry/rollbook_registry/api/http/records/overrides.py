@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
-    from rollbook_registry.discovery.record_writer import RecordWriter
+    from rollbook_registry.discovery.override_writer import OverrideWriter
     from rollbook_registry.storage.record_service import RecordService
 
 _Weight = Annotated[float, msgspec.Meta(extra_json_schema=schemas.WEIGHT)]
@@ -74,13 +74,13 @@ class OverridesApi:
         context: ApiContext,
         authorizer: RecordAuthorizer,
         record_service: RecordService,
-        record_writer: RecordWriter,
+        override_writer: OverrideWriter,
     ) -> None:
         self._registry = context.registry
         self._records = context.registry.catalog.durable_records
         self._authorizer = authorizer
         self._record_service = record_service
-        self._record_writer = record_writer
+        self._override_writer = override_writer
 
     def routes(self) -> list[Route]:
         instance = "/services/{service}/instances/{key}"
@@ -145,7 +145,6 @@ class OverridesApi:
         """Get an instance's override.
 
         The response omits values that were not written for the pod that now has the instance's address.
-        If the override for a pod's port is stored under another instance key, the response has no ETag.
         """
         self._record_service.check_records_known()
         ref = parameters.build_instance_ref(values)
@@ -170,8 +169,8 @@ class OverridesApi:
         override = Override(**msgspec.structs.asdict(wanted))
         check_override(override)
         precondition = await read_precondition(request, ref.service_key)
-        self._record_writer.check_native_override(ref, override)
-        await self._record_writer.write_override(ref, override, precondition=precondition)
+        self._override_writer.check_native_override(ref, override)
+        await self._override_writer.write_override(ref, override, precondition=precondition)
         return self._make_override_response(ref)
 
     async def delete_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
@@ -182,9 +181,10 @@ class OverridesApi:
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_service(request, "delete an override", ref.service_key, ref.owner)
         self._record_service.check_records_known()
+        await self._override_writer.catch_up(ref)
         self._check_override_exists(ref)
         precondition = await read_precondition(request, ref.service_key)
-        await self._record_writer.delete_override(ref, precondition=precondition)
+        await self._override_writer.delete_override(ref, precondition=precondition)
         return web.Response(status=204)
 
     async def take_offline(self, request: ApiRequest, values: ParameterValues) -> web.Response:
@@ -198,8 +198,8 @@ class OverridesApi:
         body = await request.read_limited(MAX_BODY_BYTES, describe_limits(ReasonBody))
         reason = decode_json_body(body, ReasonBody).reason if body else ""
         check_length(reason, "reason")
-        self._record_writer.check_native_override(ref, Override(enabled=False))
-        await self._record_writer.update_override(
+        self._override_writer.check_native_override(ref, Override(enabled=False))
+        await self._override_writer.update_override(
             ref, lambda known: msgspec.structs.replace(known, enabled=False, reason=reason)
         )
         return self._make_override_response(ref)
@@ -212,7 +212,7 @@ class OverridesApi:
         """
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_offline(request, ref)
-        await self._record_writer.bring_online(ref)
+        await self._override_writer.bring_online(ref)
         return web.Response(status=204)
 
     def _find_instance(self, ref: EntryRef) -> Instance | None:
@@ -225,15 +225,16 @@ class OverridesApi:
             )
 
     def _make_override_response(self, ref: EntryRef, *, with_author: bool = True) -> web.Response:
-        stored, effective = self._records.overrides.get(ref), self._registry.catalog.find_override(ref)
-        if stored is None and effective is None:
+        effective = self._registry.catalog.find_override(ref)
+        stored = self._records.overrides.get(ref, effective)
+        if stored is None:
             raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
         # Omit values that do not apply to the current pod. Otherwise, a client that edits the override would
         # apply them to that pod.
         shown = _present_override(effective or Override(), with_author=with_author)
         return make_json_response(
             OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref)),
-            headers={} if stored is None else {"ETag": compute_etag(stored)},
+            headers={"ETag": compute_etag(stored)},
         )
 
 

@@ -16,6 +16,7 @@ from rollbook_registry.api.http.serving.service_access import find_service_filte
 from rollbook_registry.auth.audit import present_record
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
+from rollbook_registry.naming.state.effective_overrides import find_counterparts
 from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:
@@ -124,7 +125,10 @@ class PersistentInstancesApi:
     async def force_remove_instance(self, request: ApiRequest, ref: EntryRef) -> bool:
         """Remove all entries and durable records of an instance, and return whether any existed."""
         await self._authorizer.authorize_administrator(request, "force-remove an instance")
-        deleted: list[RecordChange] = []
+        # An instance that has no durable records can be removed even while the store is unavailable.
+        await self._record_service.confirm_current()
+        counterparts = find_counterparts(self._registry.catalog.groups, self._records, ref)
+        deleted: list[RecordChange] = [OverrideChange(other, None) for other in counterparts]
         if ref in self._records.persistent_instances:
             deleted.append(PersistentInstanceChange(ref, None))
         if ref in self._records.overrides:

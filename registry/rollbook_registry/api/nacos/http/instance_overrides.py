@@ -40,7 +40,7 @@ CLEANUP_INTERVAL: Final = 15.0
 class InstanceOverrides:
     def __init__(self, context: NacosContext, *, max_overrides: int) -> None:
         self._registry = context.registry
-        self._record_writer = context.record_writer
+        self._writer = context.record_writer.overrides
         self._max_overrides = max_overrides
         self._count: int | None = None
         """Includes overrides that are still being written, so concurrent updates cannot exceed the limit."""
@@ -62,9 +62,7 @@ class InstanceOverrides:
             audit_as("instance.online")
         self._count += known is None
         try:
-            await self._record_writer.update_override(
-                ref, lambda known: self.apply_override_change(known, change)
-            )
+            await self._writer.update_override(ref, lambda known: self.apply_override_change(known, change))
         except Problem:
             self._count -= known is None
             raise
@@ -73,11 +71,8 @@ class InstanceOverrides:
         self, refs: Iterable[EntryRef], change: Callable[[Override], Override]
     ) -> None:
         """Validate a batch of changes before any of them is written."""
-        overrides = self._registry.catalog.durable_records.overrides
         async for ref in paced(refs):
-            current = self._record_writer.select_override(ref, overrides.get(ref))
-            self._record_writer.check_may_override(ref, overrides.get(ref))
-            self.apply_override_change(current or Override(), change)
+            self.apply_override_change(self._writer.read_for_update(ref), change)
 
     @staticmethod
     def apply_override_change(known: Override, change: Callable[[Override], Override]) -> Override:
@@ -108,7 +103,7 @@ class InstanceOverrides:
                 # the override while earlier deletions were in progress.
                 return override.reason == NACOS_OVERRIDE_REASON and self._is_instance_absent(ref)
 
-            self._count -= await self._record_writer.delete_override_if(ref, condition=is_stale)
+            self._count -= await self._writer.delete_override_if(ref, condition=is_stale)
             self._absent_since.pop(ref, None)
 
     def _is_instance_absent(self, ref: EntryRef) -> bool:

@@ -520,15 +520,15 @@ async def test_override_of_an_administrator_survives_the_cleanup(registry, nacos
     await nacos_overrides.remove_stale_overrides()
     later = registry.core.now() + instance_overrides.ABSENT_OVERRIDE_TTL
     registry.core._stall_free_clock.read_clock = lambda _: later
-    delete_override_if = record_writer.delete_override_if
+    delete_override_if = record_writer.overrides.delete_override_if
 
     async def delete_after_race(ref, **options):
         # Both overrides stop being stale just before the cleanup deletes the first one.
-        await record_writer.write_override(a_ref(1), Override(enabled=False, reason="disk swap"))
+        await record_writer.overrides.write_override(a_ref(1), Override(enabled=False, reason="disk swap"))
         await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": 2}))
         return await delete_override_if(ref, **options)
 
-    record_writer.delete_override_if = delete_after_race
+    record_writer.overrides.delete_override_if = delete_after_race
     await nacos_overrides.remove_stale_overrides()
     overrides = registry.catalog.durable_records.overrides
     assert overrides[a_ref(1)].reason == "disk swap"
@@ -624,7 +624,7 @@ async def test_metadata_batch_names_instances_with_cluster(nacos):
 async def test_metadata_batch_with_an_administrators_override_changes_nothing(registry, nacos):
     for port in (1, 8080):
         await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}))
-    await registry.server.record_writer.write_override(a_ref(), Override(enabled=False))
+    await registry.server.record_writer.overrides.write_override(a_ref(), Override(enabled=False))
     answer = await nacos.ask("PUT", BATCH, serviceName="orders", metadata="a=1")
     assert answer.status == 403
     assert list(registry.catalog.durable_records.overrides) == [a_ref()]
@@ -724,7 +724,7 @@ async def test_number_of_updates_is_limited_and_stale_ones_are_removed(start):
 
 async def test_override_of_an_administrator_is_not_changed(registry, nacos):
     await nacos.ok("POST", "/ns/instance", **INSTANCE)
-    await registry.server.record_writer.write_override(a_ref(), Override(enabled=False))
+    await registry.server.record_writer.overrides.write_override(a_ref(), Override(enabled=False))
     assert (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"] == []
     answer = await nacos.ask("PUT", "/ns/instance", **INSTANCE, enabled="true")
     assert answer.status == 403

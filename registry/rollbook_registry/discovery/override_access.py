@@ -1,0 +1,81 @@
+"""Determines which override a client's write would change, and whether the client can change it.
+
+The write path enforces these rules, and the console uses them to offer only the actions that will succeed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.model.identifiers import unmap_ipv4
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.naming.state.effective_overrides import (
+    combine_overrides,
+    find_counterpart_owner,
+    find_counterparts,
+)
+from rollbook_registry.naming.state.pod_ownership import (
+    NO_POD,
+    find_current_pod,
+    get_override_pod,
+    is_outsider,
+    make_outsider_error,
+    select_override,
+)
+
+if TYPE_CHECKING:
+    from rollbook.model import EntryRef
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.naming.catalog import Catalog
+    from rollbook_registry.naming.model.record_kinds import (
+        Override,
+    )
+
+
+class OverrideAccess:
+    """One client's view of an instance's override. It reads the catalog, so it is outdated after an await.
+
+    Attributes:
+        pod: The UID of the pod that the client writes for. It is ``NO_POD`` for an outsider, and empty if the
+            pod is unknown or not needed.
+        counterparts: The overrides that are stored under other keys of the same port.
+        current: The override that a write would modify, or ``None`` if no override applies.
+    """
+
+    def __init__(
+        self, catalog: Catalog, identity: ClientIdentity, ref: EntryRef, stored: Override | None
+    ) -> None:
+        self._groups, self._identity, self._ref = catalog.groups, identity, ref
+        self._is_persistent = ref in catalog.durable_records.persistent_instances
+        self.pod = self._choose_pod()
+        is_from_pod = identity.role in {Role.POD, Role.NACOS_ANONYMOUS} and self.pod != NO_POD
+        client_pod = self.pod if is_from_pod else ""
+        self.counterparts = find_counterparts(catalog.groups, catalog.durable_records, ref, pod=client_pod)
+        own = select_override(catalog.groups, ref, stored, pod=client_pod)
+        self.current = combine_overrides(own, self.counterparts)
+
+    def _choose_pod(self) -> str:
+        identity, groups, ref = self._identity, self._groups, self._ref
+        if ref.owner or self._is_persistent:
+            return ""  # only ephemeral instances without an owner pass from one pod to the next
+        if identity.role is Role.POD:
+            return identity.pod_uid
+        if identity.role is Role.NACOS_ANONYMOUS and is_outsider(groups, unmap_ipv4(identity.name), ref.ip):
+            return NO_POD
+        return find_current_pod(groups, ref)
+
+    def check_can_change(self, *, service_roles: bool, only_enabled: bool) -> None:
+        identity, ref = self._identity, self._ref
+        # A pod's override stays protected while its instance is not registered, such as during a restart.
+        is_for_pod = self.current is not None and get_override_pod(self.current) not in {"", NO_POD}
+        if (is_for_pod or self.counterparts) and self.pod == NO_POD:
+            raise make_outsider_error(ref.ip)
+        if identity.role is Role.USER and not self._is_persistent:
+            # Users cannot change an instance that the operator or a sidecar registered. The application's
+            # instance shares its override, so the same restriction applies.
+            permissions.check_can_act_for_owner(identity, find_counterpart_owner(self._groups, ref))
+        for each in (self.current, *self.counterparts.values()):
+            permissions.check_can_change_override(
+                identity, ref, each, service_roles=service_roles, only_enabled=only_enabled
+            )

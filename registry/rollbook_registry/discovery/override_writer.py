@@ -1,0 +1,233 @@
+"""The write path for overrides, shared by all APIs. See ``record_writer.py`` for the other records.
+
+The override for a pod's port can be stored under any of its keys (see ``effective_overrides.py``), and only
+the catalog can tell which one. A write therefore first waits for this replica to catch up with the store.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from rollbook.errors import Problem
+from rollbook.model.records import NACOS_OVERRIDE_REASON
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
+from rollbook_registry.discovery.offline_undo import restore_online_state, save_online_state
+from rollbook_registry.discovery.override_access import OverrideAccess
+from rollbook_registry.discovery.record_replacement import replace_record
+from rollbook_registry.naming.model.merge import group_key
+from rollbook_registry.naming.model.record_kinds import (
+    Override,
+    OverrideChange,
+)
+from rollbook_registry.naming.reports.explanations import find_listed_instance
+from rollbook_registry.naming.reports.record_creators import (
+    POD_CREATOR,
+    get_override_author,
+    has_administrator_values,
+    override_creator_role,
+)
+from rollbook_registry.naming.state.pod_ownership import (
+    NO_POD,
+    can_belong_to,
+    find_current_pod,
+)
+from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from rollbook.model import EntryRef
+    from rollbook_registry.naming.catalog import Catalog
+    from rollbook_registry.storage.record_service import RecordService
+
+MAX_CLIENT_OVERRIDES: Final = 10_000
+"""Limit on the overrides created through the native API. It applies separately to users and to pods."""
+
+
+class OverrideWriter:
+    def __init__(
+        self, catalog: Catalog, record_service: RecordService, *, checks_creators: bool, service_roles: bool
+    ) -> None:
+        self._catalog = catalog
+        self._records = catalog.durable_records
+        self._record_service = record_service
+        self._checks_creators = checks_creators
+        self._service_roles = service_roles
+
+    async def catch_up(self, ref: EntryRef) -> None:
+        """Wait until the catalog has the instance's latest override.
+
+        Reading a key waits for its value or, if it has none, for all committed changes. Unlike
+        `RecordService.prepare_write`, the read tolerates an etcd election for as long as a write does.
+        """
+        await self._record_service.update_record(OverrideChange(ref, None), lambda _: None)
+
+    def _find_access(self, ref: EntryRef, stored: Override | None) -> OverrideAccess:
+        return OverrideAccess(self._catalog, CURRENT_IDENTITY.get(), ref, stored)
+
+    def _authorize(self, ref: EntryRef, access: OverrideAccess, *, only_enabled: bool = False) -> None:
+        if self._checks_creators:
+            persistent = self._records.persistent_instances.get(ref)
+            permissions.check_can_change_record(CURRENT_IDENTITY.get(), persistent)
+        access.check_can_change(service_roles=self._service_roles, only_enabled=only_enabled)
+
+    def read_for_update(self, ref: EntryRef) -> Override:
+        """Return the override that an update would start from, or raise 403 if it cannot be changed."""
+        access = self._find_access(ref, self._records.overrides.get(ref))
+        self._authorize(ref, access)
+        return access.current or Override()
+
+    def check_native_override(self, ref: EntryRef, wanted: Override) -> None:
+        """Limit the overrides that pods and users create. Unlike Nacos updates, these do not expire."""
+        identity = CURRENT_IDENTITY.get()
+        if identity.role not in {Role.POD, Role.USER}:
+            return
+        if identity.role is Role.POD or not self._service_roles:
+            self._check_removable(ref)
+        overrides = self._records.overrides
+        # Replacing a Nacos update counts as a creation, because it frees a slot of --max-nacos-updates.
+        if ref in overrides and overrides[ref].reason != NACOS_OVERRIDE_REASON:
+            return
+        limit = MAX_CLIENT_OVERRIDES + self._catalog.quotas.count_reserved_overrides(ref, wanted)
+        if len(overrides) < limit:
+            return
+        role = _format_override_author().partition(":")[0]
+        if sum(override_creator_role(each) == role for each in overrides.values()) >= limit:
+            raise Problem(
+                "limit_reached",
+                f"{role}s have reached their limit of {MAX_CLIENT_OVERRIDES} overrides; delete unused "
+                "overrides, or ask an administrator to make this change",
+            )
+
+    def _check_removable(self, ref: EntryRef) -> None:
+        listed = find_listed_instance(self._catalog, ref)
+        if listed is None or listed.key != ref.key:
+            raise Problem("unknown_instance", f"instance {ref.key} not found in service {ref.service}")
+        registrations = self._catalog.registrations.find_registrations(ref, include_operators=False)
+        if not registrations and ref not in self._records.persistent_instances:
+            permissions.check_is_administrator(
+                CURRENT_IDENTITY.get(), "change an instance that only the operator has registered"
+            )
+
+    async def write_override(
+        self, ref: EntryRef, override: Override, *, precondition: Precondition = UNCONDITIONAL
+    ) -> None:
+        async with self._replacing_counterparts(ref) as access:
+            stamped = self._authorize_and_stamp(ref, access, override)
+            self._check_pod_not_ended(ref)
+            await self._replace(ref, stamped, precondition)
+
+    async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
+        self._check_pod_not_ended(ref)
+
+        def update_stored(stored: OverrideChange) -> OverrideChange:
+            access = self._find_access(ref, stored.override)
+            wanted = update(access.current or Override())
+            return OverrideChange(ref, self._authorize_and_stamp(ref, access, wanted))
+
+        async with self._replacing_counterparts(ref):
+            await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+
+    @contextlib.asynccontextmanager
+    async def _replacing_counterparts(self, ref: EntryRef) -> AsyncIterator[OverrideAccess]:
+        """Delete the overrides of an instance's counterparts after the enclosed write has succeeded."""
+        await self.catch_up(ref)
+        access = self._find_access(ref, self._records.overrides.get(ref))
+        yield access
+        for other, override in access.counterparts.items():
+            # Keep an override that has changed, so that concurrent writes cannot delete each other's results.
+            await self.delete_override_if(other, condition=override.__eq__)
+
+    async def _replace(self, ref: EntryRef, override: Override | None, precondition: Precondition) -> None:
+        if precondition.if_match is not None and ref not in self._records.overrides:
+            # The ETag may be that of a counterpart's override. A concurrent write would move that override
+            # to this key, so the key must still be unused when this write commits.
+            precondition.check(self._catalog.find_override(ref))
+            precondition = Precondition(must_be_new=True)
+        await replace_record(self._record_service, OverrideChange(ref, override), precondition)
+
+    def _authorize_and_stamp(self, ref: EntryRef, access: OverrideAccess, wanted: Override) -> Override:
+        before = access.current or Override()
+        only_enabled = (wanted.weight, wanted.metadata) == (before.weight, before.metadata)
+        self._authorize(ref, access, only_enabled=only_enabled)
+        wanted = self._catalog.quotas.fit_override(ref, before, wanted)
+        author, reason, now = _format_override_author(), wanted.reason, time.time()
+        is_user = CURRENT_IDENTITY.get().role is Role.USER
+        if is_user and not self._service_roles and has_administrator_values(before):
+            # Keep the original author, so that the administrator's values remain protected after a user takes
+            # the instance offline.
+            author = get_override_author(before)
+            reason = before.reason if reason == NACOS_OVERRIDE_REASON else reason
+        pod, groups = access.pod, self._catalog.groups
+        if pod != NO_POD and not (find_current_pod(groups, ref) or can_belong_to(groups, ref, pod)):
+            pod = ""  # an unreported pod registered without its relay, so only the address identifies it
+        if not ref.owner and access.counterparts:
+            pod = next(iter(access.counterparts)).owner  # only the old key contains the pod's UID
+        stamped = msgspec.structs.replace(
+            wanted,
+            reason=reason,
+            at=now,
+            made_by=author,
+            made_at=now if author else 0.0,
+            pod=pod,
+            pod_at=now if pod else None,
+        )
+        return save_online_state(before, stamped)
+
+    async def bring_online(self, ref: EntryRef) -> None:
+        """Undo ``offline`` for an instance and its counterparts, and keep their weight and metadata."""
+        await self.catch_up(ref)
+        # Check the requested instance and use the result for every key, because the override that enables
+        # the instance may be stored under a counterpart's key.
+        keeps_enabled = self._is_registered_as_disabled(ref)
+        for each in (ref, *self._find_access(ref, None).counterparts):
+            await self._undo_offline(each, keeps_enabled=keeps_enabled)
+
+    async def _undo_offline(self, ref: EntryRef, *, keeps_enabled: bool) -> None:
+        def update_stored(stored: OverrideChange) -> OverrideChange | None:
+            override = stored.override
+            self._authorize(ref, self._find_access(ref, override), only_enabled=True)
+            if override is None or override.enabled is None:
+                return None
+            if override.enabled and keeps_enabled:
+                return None  # clearing the flag would take the instance out of service
+            return OverrideChange(ref, restore_online_state(override))
+
+        await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+
+    def _is_registered_as_disabled(self, ref: EntryRef) -> bool:
+        groups = self._catalog.groups
+        found = filter(None, map(groups.get, [group_key(ref), *groups.list_pod_endpoints(ref.owner)]))
+        return any(not e.entry.enabled for group in found for e in group.entries if e.ref.port == ref.port)
+
+    async def delete_override(self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL) -> None:
+        async with self._replacing_counterparts(ref) as access:
+            self._authorize(ref, access)
+            await self._replace(ref, None, precondition)
+
+    async def delete_override_if(self, ref: EntryRef, *, condition: Callable[[Override], bool]) -> bool:
+        """Delete the stored override if it satisfies ``condition``. Return whether it was deleted."""
+        deleted = False
+
+        def delete_stored(stored: OverrideChange) -> OverrideChange | None:
+            nonlocal deleted
+            deleted = stored.override is not None and condition(stored.override)
+            return OverrideChange(ref, None) if deleted else None
+
+        await self._record_service.update_record(OverrideChange(ref, None), delete_stored)
+        return deleted
+
+    def _check_pod_not_ended(self, ref: EntryRef) -> None:
+        # The cleanup task would immediately delete an override for a pod that is gone.
+        if ref.owner and self._catalog.pods.pod_state(ref.owner) == "fenced":
+            raise Problem("pod_gone", f"cannot create an override: pod {ref.owner} no longer exists")
+
+
+def _format_override_author() -> str:
+    identity = CURRENT_IDENTITY.get()
+    return f"{POD_CREATOR}:{identity.name}" if identity.role is Role.POD else format_record_creator(identity)

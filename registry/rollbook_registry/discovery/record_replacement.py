@@ -1,0 +1,43 @@
+"""Replaces a whole service discovery record, and audits the change."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from rollbook.errors import Problem
+from rollbook_registry.auth.audit_changes import audit_replacement
+from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
+from rollbook_registry.storage.dry_run import is_dry_run
+
+if TYPE_CHECKING:
+    from rollbook_registry.naming.model.record_kinds import CatalogChange
+    from rollbook_registry.storage.record_service import RecordService
+
+
+async def replace_record(
+    record_service: RecordService,
+    change: CatalogChange,
+    precondition: Precondition,
+    *,
+    needs_old_record: bool = True,
+) -> None:
+    """Replace a record. By default, even an unconditional write reads the old record for the audit event."""
+    is_unconditional = precondition == UNCONDITIONAL
+    if is_unconditional and (is_dry_run() or not needs_old_record):
+        await record_service.write_records(change)
+        audit_replacement(change)
+        return
+
+    def replace_stored(stored: CatalogChange) -> CatalogChange:
+        precondition.check(stored[1])
+        return change
+
+    kind: Any = type(change)
+    try:
+        await record_service.update_record(kind(change[0], None), replace_stored)
+    except Problem as problem:
+        # Neither contention nor the size of the old record must fail an unconditional write.
+        if not is_unconditional or problem.code not in {"conflict", "too_large"}:
+            raise
+        await record_service.write_records(change)
+        audit_replacement(change)
