@@ -100,16 +100,18 @@ def create_exclusion_entries(
 
 
 def explain_incomplete_exclusion(pod: Mapping[str, Any], exclusions: Sequence[Entry]) -> str:
-    """Return a warning if a pod has ``register: "false"`` but its application registers itself.
+    """Return a warning if a Nacos pod has ``register: "false"``, or an empty string otherwise.
 
-    Such a pod cannot be excluded from all services, because "false" is also the annotation's default value,
-    which some manifests state explicitly.
+    The operator does not exclude the application's other instances, because "false" does not always mean that
+    traffic should stop. It is also the default value, which some manifests state explicitly.
     """
     given = pod["metadata"].get("annotations") or {}
     if given.get(pod_annotations.REGISTER, "").strip() != "false" or not is_nacos_pod(pod):
         return ""
     excluded = ", ".join(f"port {entry.port} of service {entry.service}" for entry in exclusions)
-    effect = f"stops traffic only to {excluded}, not to other" if excluded else "does not stop traffic to"
+    effect = "does not stop traffic to"
+    if excluded:
+        effect = f"applies only to {excluded} and {effect} other"
     return (
         f'{pod_annotations.REGISTER}: "false" {effect} instances that the application registers through its '
         f"Nacos client; to take them out of service, run `rollbook offline SERVICE {pod['metadata']['name']}`"

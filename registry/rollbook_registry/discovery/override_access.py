@@ -34,11 +34,11 @@ if TYPE_CHECKING:
 
 
 class OverrideAccess:
-    """One client's view of an instance's override. It reads the catalog, so it is outdated after an await.
+    """A snapshot of an instance's override as one client sees it. It can be stale after an ``await``.
 
     Attributes:
-        pod: The UID of the pod that the client writes for. It is ``NO_POD`` for an outsider, and empty if the
-            pod is unknown or not needed.
+        pod: The UID of the pod to record in an override that the client writes. It is ``NO_POD`` for an
+            outsider (see `is_outsider`), and empty if the pod is unknown or not needed.
         counterparts: The overrides that are stored under other keys of the same port.
         current: The override that a write would modify, or ``None`` if no override applies.
     """

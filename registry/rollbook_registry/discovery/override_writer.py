@@ -1,7 +1,7 @@
 """The write path for overrides, shared by all APIs. See ``record_writer.py`` for the other records.
 
-The override for a pod's port can be stored under any of its keys (see ``effective_overrides.py``), and only
-the catalog can tell which one. A write therefore first waits for this replica to catch up with the store.
+A pod's port can have several instance keys (see ``effective_overrides.py``), and only the catalog records
+which key stores the override. A write therefore first waits for this replica to catch up with the store.
 """
 
 from __future__ import annotations
@@ -62,8 +62,9 @@ class OverrideWriter:
     async def catch_up(self, ref: EntryRef) -> None:
         """Wait until the catalog has the instance's latest override.
 
-        Reading a key waits for its value or, if it has none, for all committed changes. Unlike
-        `RecordService.prepare_write`, the read tolerates an etcd election for as long as a write does.
+        This no-op update reads the key from the store, which waits until the catalog has applied the stored
+        value. If the key does not exist, the read waits for all committed changes. Unlike
+        `RecordService.prepare_write`, it waits as long as a write does for an etcd leader election to finish.
         """
         await self._record_service.update_record(OverrideChange(ref, None), lambda _: None)
 
@@ -145,8 +146,8 @@ class OverrideWriter:
 
     async def _replace(self, ref: EntryRef, override: Override | None, precondition: Precondition) -> None:
         if precondition.if_match is not None and ref not in self._records.overrides:
-            # The ETag may be that of a counterpart's override. A concurrent write would move that override
-            # to this key, so the key must still be unused when this write commits.
+            # The ETag may belong to a counterpart's override, so check it against the effective override.
+            # Then require this key to still be unused at commit time, to detect a concurrent write to it.
             precondition.check(self._catalog.find_override(ref))
             precondition = Precondition(must_be_new=True)
         await replace_record(self._record_service, OverrideChange(ref, override), precondition)

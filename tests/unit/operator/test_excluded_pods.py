@@ -205,5 +205,5 @@ async def test_nacos_pod_gets_a_warning_each_time_that_registration_is_turned_of
         await evaluate(rig, with_sidecar(pod, given) if was_registered else pod(annotations=given), version)
         notes = [note for _, reason, note in rig.events.notes if reason == "SelfRegistered"]
         assert len(notes) == expected
-    assert ("only to port 8080 of service orders" if was_registered else "does not stop traffic") in notes[0]
+    assert ("only to port 8080 of service orders" if was_registered else "traffic to instances") in notes[0]
     assert "`rollbook offline SERVICE orders-1`" in notes[0]

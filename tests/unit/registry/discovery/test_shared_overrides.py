@@ -1,4 +1,4 @@
-"""Changes to an override that another replica has stored under an earlier key of the same pod's port."""
+"""Tests for changing an override that another replica stored under a different key for the same port."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def list_stored_overrides(etcd):
         ("DELETE", "?force=true", None),
     ],
 )
-async def test_lagging_replica_clears_the_override(etcd, registry, method, route, body):
+async def test_lagging_replica_replaces_or_deletes_the_override(etcd, registry, method, route, body):
     etcd[0].watches_stalled = True
     take_offline_elsewhere(etcd)
     requests = len(etcd[0].asked)

@@ -125,7 +125,8 @@ class PersistentInstancesApi:
     async def force_remove_instance(self, request: ApiRequest, ref: EntryRef) -> bool:
         """Remove all entries and durable records of an instance, and return whether any existed."""
         await self._authorizer.authorize_administrator(request, "force-remove an instance")
-        # An instance that has no durable records can be removed even while the store is unavailable.
+        # Catch up with the store to find records that other replicas wrote. Ignore the result, so that an
+        # instance without durable records can be removed even while the store is unavailable.
         await self._record_service.confirm_current()
         counterparts = find_counterparts(self._registry.catalog.groups, self._records, ref)
         deleted: list[RecordChange] = [OverrideChange(other, None) for other in counterparts]
