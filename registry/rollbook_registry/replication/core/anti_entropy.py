@@ -232,6 +232,9 @@ class AntiEntropy:
             return
         del self.pulls[peer.ordinal]
         stream = self.streams.get(part.origin)
+        if stream is not None and part.origin != peer.ordinal and peer.rules_version < MERGE_RULES_VERSION:
+            # An older peer drops the fields that it does not know, and digests do not cover those fields.
+            stream.suspect = True
         if stream is not None and stream.orphaned_at is not None:
             # Receiving the stream from another peer does not mean that its origin is alive.
             self._catalog.orphans.mark_replica_lost(part.origin, now)

@@ -188,7 +188,7 @@ class ReplicationStream:
         saved_position: For a stream loaded from disk, its position when it was saved.
         complete: Whether the stream contains every lease that the origin had at ``seq``. False during a full
             sync.
-        suspect: Whether a digest comparison showed that this copy differs from the origin's.
+        suspect: Whether this copy may differ from the origin's. If so, it is pulled from the origin again.
         orphaned_at: When the origin was lost, or ``None`` while it is alive.
         ended_elsewhere: Leases that other replicas ended while the origin was lost, mapped to the term in
             which they ended. Their copies remain in the stream but must not be restored to the catalog.

@@ -1503,3 +1503,33 @@ def test_relayed_removal_is_applied_but_spares_a_later_registration(relayed_clus
         relayed_cluster.run(2.0)
         assert list(near.instances) == list(far.instances) == expected
         far.register("a", an_entry())
+
+
+def test_rolling_upgrade_recovers_the_fields_that_an_older_peer_dropped(monkeypatch):
+    net, registrant = SimulatedNetwork(), "pod:uid 10.0.0.1"
+    older, _, origin = (net.start(ordinal) for ordinal in range(3))
+    net.run(60)
+    handle, send = older.distro.handle_peer_message, older.pump
+
+    def drop_registrants(sender, message, now):
+        encoded = encode_peer_message(message).replace(b"registrant", b"new_field_")
+        handle(sender, decode_peer_message(encoded), now)
+
+    def announce_older_rules():
+        send()
+        older.out = [
+            (to, msgspec.structs.replace(m, rules=1) if isinstance(m, Hello) else m) for to, m in older.out
+        ]
+
+    monkeypatch.setattr(older.distro, "handle_peer_message", drop_registrants)
+    monkeypatch.setattr(older, "pump", announce_older_rules)
+    origin.register("a")
+    origin.do(
+        lambda r: r.catalog.registrations.register_entries("a", [an_entry()], net.now, registrant=registrant)
+    )
+    net.run(1)
+    assert older.catalog.get_lease("a").find_entry(a_ref()).registrant == ""
+    for ordinal in (1, 0):
+        upgraded = net.start(ordinal, boot=f"{ordinal}.2")
+        net.run(10)
+        assert upgraded.catalog.get_lease("a").find_entry(a_ref()).registrant == registrant
