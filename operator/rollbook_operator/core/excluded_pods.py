@@ -99,20 +99,25 @@ def create_exclusion_entries(
         return ()  # no exclusion is needed, because the sidecar's registration is just as invalid
 
 
-def explain_incomplete_exclusion(pod: Mapping[str, Any], exclusions: Sequence[Entry]) -> str:
-    """Return a warning if a Nacos pod has ``register: "false"``, or an empty string otherwise.
+def explain_incomplete_exclusion(pod: Mapping[str, Any], entries: Sequence[Entry]) -> str:
+    """Return a warning if ``register`` is turned off for a Nacos pod, or an empty string otherwise.
 
     The operator does not exclude the application's other instances, because "false" does not always mean that
     traffic should stop. It is also the default value, which some manifests state explicitly.
     """
     given = pod["metadata"].get("annotations") or {}
-    if given.get(pod_annotations.REGISTER, "").strip() != "false" or not is_nacos_pod(pod):
+    excluded = ", ".join(
+        f"port {entry.port} of service {entry.service}"
+        for entry in entries
+        if entry.metadata.get(NOT_LISTED_KEY) == REASON_NOT_REQUESTED
+    )
+    if not (excluded or given.get(pod_annotations.REGISTER, "").strip() == "false") or not is_nacos_pod(pod):
         return ""
-    excluded = ", ".join(f"port {entry.port} of service {entry.service}" for entry in exclusions)
     effect = "does not stop traffic to"
     if excluded:
-        effect = f"applies only to {excluded} and {effect} other"
+        effect = f"stops all traffic to {excluded}, but not to other"
     return (
-        f'{pod_annotations.REGISTER}: "false" {effect} instances that the application registers through its '
-        f"Nacos client; to take them out of service, run `rollbook offline SERVICE {pod['metadata']['name']}`"
+        f"turning off {pod_annotations.REGISTER} {effect} instances that the application registers through "
+        "its Nacos client; to take those instances out of service, run "
+        f"`rollbook offline SERVICE {pod['metadata']['name']}`"
     )

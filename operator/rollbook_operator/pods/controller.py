@@ -437,7 +437,7 @@ class PodController:
     def _report_incomplete_exclusion(
         self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState
     ) -> None:
-        """Warn each time that ``register`` becomes "false", because an earlier Event may have expired."""
+        """Warn each time that ``register`` is turned off, because an earlier Event may have expired."""
         if desired.state is not PodState.ACTIVE or known.is_undecided:
             return
         note = explain_incomplete_exclusion(pod, desired.entries)

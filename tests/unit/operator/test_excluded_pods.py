@@ -200,10 +200,13 @@ async def test_nacos_pod_gets_a_warning_each_time_that_registration_is_turned_of
     rig.controller._registrations.is_complete = True
     nacos = {"rollbook.io/nacos-client": "spring"}
     on, off = REQUESTED | nacos, REQUESTED | nacos | {REGISTER: "false"}
-    steps = [(nacos, 0), (REQUESTED | {REGISTER: "false"}, 0), (off, 1), (off, 1), (on, 1), (off, 2)]
+    steps = [(REQUESTED | {REGISTER: "false"}, 0), (off, 1), (off, 1), (on, 1), (off, 2), (on, 2)]
+    steps.append((nacos, 3 if was_registered else 2))
     for version, (given, expected) in enumerate(steps, 1):
         await evaluate(rig, with_sidecar(pod, given) if was_registered else pod(annotations=given), version)
         notes = [note for _, reason, note in rig.events.notes if reason == "SelfRegistered"]
         assert len(notes) == expected
-    assert ("only to port 8080 of service orders" if was_registered else "traffic to instances") in notes[0]
+    assert (
+        "all traffic to port 8080 of service orders" if was_registered else "traffic to instances"
+    ) in notes[0]
     assert "`rollbook offline SERVICE orders-1`" in notes[0]
