@@ -57,6 +57,7 @@ async def test_one_override_keeps_the_port_offline_under_both_keys(own, first, s
     await own.register("grpc")
     for undo in (
         (first, "DELETE", "override"),
+        (second, "DELETE", "override"),
         (first, "POST", "online"),
         (second, "POST", "online"),
         (second, "PUT", "override", b'{"enabled": true}'),
@@ -164,7 +165,7 @@ async def test_user_changes_the_shared_override_only_while_the_instance_has_no_o
     await own.register("grpc")
     await hand_over(own, "operator")
     await administer(own, "operator", "POST", "offline")
-    assert [await send_as_user("POST", "online"), await send_as_user("DELETE", "override")] == [403, 403]
+    assert [await send_as_user("POST", "online"), await send_as_user("DELETE", "override")] == [403, 404]
     assert not is_offered_in_console()
     await hand_over(own, "application")
     assert is_offered_in_console()
@@ -187,7 +188,7 @@ async def test_one_request_brings_back_a_port_that_is_offline_under_both_keys(ow
     await own.scene.registry.server.record_service.write_records(
         OverrideChange(DECLARED.ref, Override(enabled=False))
     )
-    await administer(own, "operator", *undo)
+    await administer(own, "application", *undo)
     assert own.describe() == [(True, {})]
     assert not own.scene.registry.catalog.durable_records.overrides
 

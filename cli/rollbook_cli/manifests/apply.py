@@ -13,6 +13,7 @@ from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.namespace_titles import reject_titles
 from rollbook_cli.manifests.changes import Change, plan_changes, validate_changes, write_changes
 from rollbook_cli.manifests.file_loading import read_manifests
+from rollbook_cli.manifests.override_warnings import warn_of_ineffective_overrides
 from rollbook_cli.manifests.prune import check_prune_options, prune_records, skip_foreign_records
 from rollbook_cli.manifests.prune_inventory import PruneSet
 from rollbook_cli.manifests.schema import (
@@ -100,6 +101,7 @@ async def apply_manifests(
     await write_changes(api, writes, later=deletions)
     deleted = await prune_records(api, prune_set, deletions) if prune_set is not None else 0
     click.echo(_summarize(len(wanted), len(writes) + deleted, "changed"))
+    await warn_of_ineffective_overrides(api, wanted.values())
     configs = [change.new for change in writes if isinstance(change.new, Configuration)]
     await warn_of_all_kept_clients(api, {ConfigKey(c.namespace, c.group, c.data_id) for c in configs})
 

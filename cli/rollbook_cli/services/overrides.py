@@ -41,6 +41,8 @@ _UNREGISTERED_HINT: Final = (
     "If the instance is not registered, use the key that `rollbook override get` shows."
 )
 
+KEY_ADVICE: Final = "for a pod with rollbook.io/register, use a key of the form IP:PORT:CLUSTER:POD_UID"
+
 absent_option = click.option(
     "--absent",
     is_flag=True,
@@ -75,7 +77,8 @@ async def disable_instance(api: ApiClient, service: str, which: str, reason: str
     for key in keys:
         path = f"{instance_url_path(service, key)}/offline"
         answer = await api.send_json("POST", path, OverrideShown, {"reason": reason})
-        click.echo(f"Instance {answer.key} of service {service} marked offline{_describe_condition(answer)}")
+        note = await _describe_effect(api, service, answer.key) if absent else ""
+        click.echo(f"Instance {answer.key} of service {service} marked offline{note}")
 
 
 @api_command("online")
@@ -194,7 +197,8 @@ async def set_override(
         await warn_before_offline(api, service, keys)
     for key in keys:
         answer = await retry_if_changed(f"the override of instance {key}", partial(read_and_write, key))
-        values = format_override(answer.override) + _describe_condition(answer)
+        note = await _describe_effect(api, service, answer.key) if absent else ""
+        values = format_override(answer.override) + note
         click.echo(f"Override set for instance {answer.key} of service {service}: {values}")
 
 
@@ -206,11 +210,12 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
 
     INSTANCE is a pod name, pod UID, address, instance ID or instance key.
     """
-    # The override may be stored under a key that the instance no longer uses. The registry also finds it by
-    # the current key, so try both.
-    keys = await find_present_keys(api, service, which) + await _find_overridden_keys(api, service, which)
+    # A pod's port can have overrides under several keys, so delete each current key twice. The registry keeps
+    # newer overrides under other keys on the first request, and deletes them on the second.
+    present = await find_present_keys(api, service, which)
+    keys = dict.fromkeys(present + await _find_overridden_keys(api, service, which))
     has_deleted = False
-    for key in dict.fromkeys(keys):
+    for key in (*keys, *present):
         try:
             await api.send_json("DELETE", f"{instance_url_path(service, key)}/override", type(None))
         except RefusedError as error:
@@ -231,16 +236,10 @@ def override_commands() -> None:
     """Override an instance's weight, metadata or enabled state."""
 
 
-def _describe_condition(answer: OverrideShown) -> str:
-    """Say when the override of an absent instance takes effect, because its key cannot be verified yet."""
-    if answer.instance is not None:
-        return ""
-    if parse_instance_key(answer.key).owner:
-        return " (takes effect when the instance registers)"
-    return (
-        " (takes effect only if an instance registers with exactly this key; for a pod with "
-        "rollbook.io/register, the key must end with the pod's UID)"
-    )
+async def _describe_effect(api: ApiClient, service: str, key: str) -> str:
+    """Return a note for the output if an override does not apply to any registered instance."""
+    unmatched = await _find_overridden_keys(api, service, key, {"present": "false"})
+    return f" (no registered instance matches this key yet; {KEY_ADVICE})" if key in unmatched else ""
 
 
 async def _find_keys_to_override(api: ApiClient, service: str, which: str, *, absent: bool) -> list[str]:
@@ -268,11 +267,13 @@ async def _reject_bare_pod_address(api: ApiClient, service: str, key: str) -> No
         )
 
 
-async def _find_overridden_keys(api: ApiClient, service: str, which: str) -> list[str]:
+async def _find_overridden_keys(
+    api: ApiClient, service: str, which: str, filters: dict[str, str] | None = None
+) -> list[str]:
     """Return the keys of the overrides that match ``which``, even if their instances are not registered."""
     scope = (api.scope["namespace"], api.scope["group"], service)
     return [
         each.key
-        for each in await fetch_overrides(api)
+        for each in await fetch_overrides(api, filters)
         if (each.namespace, each.group, each.service) == scope and f"{each.key}:".startswith(f"{which}:")
     ]

@@ -6,7 +6,6 @@ which key stores the override. A write therefore first waits for this replica to
 
 from __future__ import annotations
 
-import contextlib
 import time
 from typing import TYPE_CHECKING, Final
 
@@ -31,6 +30,7 @@ from rollbook_registry.naming.reports.record_creators import (
     has_administrator_values,
     override_creator_role,
 )
+from rollbook_registry.naming.state.effective_overrides import find_counterparts_to_delete
 from rollbook_registry.naming.state.pod_ownership import (
     NO_POD,
     can_belong_to,
@@ -39,7 +39,7 @@ from rollbook_registry.naming.state.pod_ownership import (
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import Callable
 
     from rollbook.model import EntryRef
     from rollbook_registry.naming.catalog import Catalog
@@ -59,14 +59,15 @@ class OverrideWriter:
         self._checks_creators = checks_creators
         self._service_roles = service_roles
 
-    async def catch_up(self, ref: EntryRef) -> None:
-        """Wait until the catalog has the instance's latest override.
+    async def _fetch_access(self, ref: EntryRef) -> OverrideAccess:
+        """Wait until the catalog has the instance's latest override, and return the client's access to it.
 
-        This no-op update reads the key from the store, which waits until the catalog has applied the stored
+        The no-op update reads the key from the store, which waits until the catalog has applied the stored
         value. If the key does not exist, the read waits for all committed changes. Unlike
         `RecordService.prepare_write`, it waits as long as a write does for an etcd leader election to finish.
         """
         await self._record_service.update_record(OverrideChange(ref, None), lambda _: None)
+        return self._find_access(ref, self._records.overrides.get(ref))
 
     def _find_access(self, ref: EntryRef, stored: Override | None) -> OverrideAccess:
         return OverrideAccess(self._catalog, CURRENT_IDENTITY.get(), ref, stored)
@@ -118,10 +119,12 @@ class OverrideWriter:
     async def write_override(
         self, ref: EntryRef, override: Override, *, precondition: Precondition = UNCONDITIONAL
     ) -> None:
-        async with self._replacing_counterparts(ref) as access:
-            stamped = self._authorize_and_stamp(ref, access, override)
-            self._check_pod_not_ended(ref)
-            await self._replace(ref, stamped, precondition)
+        access = await self._fetch_access(ref)
+        stamped = self._authorize_and_stamp(ref, access, override)
+        self._check_pod_not_ended(ref)
+        await self._replace(ref, stamped, precondition)
+        if not precondition.must_be_new:
+            await self._delete_counterparts(access.counterparts)
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
         self._check_pod_not_ended(ref)
@@ -131,16 +134,12 @@ class OverrideWriter:
             wanted = update(access.current or Override())
             return OverrideChange(ref, self._authorize_and_stamp(ref, access, wanted))
 
-        async with self._replacing_counterparts(ref):
-            await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+        counterparts = (await self._fetch_access(ref)).counterparts
+        await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+        await self._delete_counterparts(counterparts)
 
-    @contextlib.asynccontextmanager
-    async def _replacing_counterparts(self, ref: EntryRef) -> AsyncIterator[OverrideAccess]:
-        """Delete the overrides of an instance's counterparts after the enclosed write has succeeded."""
-        await self.catch_up(ref)
-        access = self._find_access(ref, self._records.overrides.get(ref))
-        yield access
-        for other, override in access.counterparts.items():
+    async def _delete_counterparts(self, counterparts: dict[EntryRef, Override]) -> None:
+        for other, override in counterparts.items():
             # Keep an override that has changed, so that concurrent writes cannot delete each other's results.
             await self.delete_override_if(other, condition=override.__eq__)
 
@@ -182,11 +181,11 @@ class OverrideWriter:
 
     async def bring_online(self, ref: EntryRef) -> None:
         """Undo ``offline`` for an instance and its counterparts, and keep their weight and metadata."""
-        await self.catch_up(ref)
+        access = await self._fetch_access(ref)
         # Check the requested instance and use the result for every key, because the override that enables
         # the instance may be stored under a counterpart's key.
         keeps_enabled = self._is_registered_as_disabled(ref)
-        for each in (ref, *self._find_access(ref, None).counterparts):
+        for each in (ref, *access.counterparts):
             await self._undo_offline(each, keeps_enabled=keeps_enabled)
 
     async def _undo_offline(self, ref: EntryRef, *, keeps_enabled: bool) -> None:
@@ -206,10 +205,17 @@ class OverrideWriter:
         found = filter(None, map(groups.get, [group_key(ref), *groups.list_pod_endpoints(ref.owner)]))
         return any(not e.entry.enabled for group in found for e in group.entries if e.ref.port == ref.port)
 
-    async def delete_override(self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL) -> None:
-        async with self._replacing_counterparts(ref) as access:
-            self._authorize(ref, access)
-            await self._replace(ref, None, precondition)
+    async def delete_override(self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL) -> bool:
+        """Delete an instance's override. Return ``False`` if there is nothing to delete through this key."""
+        access = await self._fetch_access(ref)
+        counterparts = find_counterparts_to_delete(self._catalog.groups, self._records, ref)
+        if ref not in self._records.overrides and not counterparts:
+            return False
+        self._authorize(ref, access)
+        await self._replace(ref, None, precondition)
+        # Delete only the overrides that the permission check covered.
+        await self._delete_counterparts({k: v for k, v in access.counterparts.items() if k in counterparts})
+        return True
 
     async def delete_override_if(self, ref: EntryRef, *, condition: Callable[[Override], bool]) -> bool:
         """Delete the stored override if it satisfies ``condition``. Return whether it was deleted."""

@@ -4,9 +4,9 @@ A pod's port can appear under several instance keys in one service. The key incl
 or the sidecar registered the port, but not if the application did. It also includes the instance cluster,
 which can change. Instances that represent the same port are *counterparts*, and they share an override.
 
-Each write stores the override under the requested key and deletes it from the other keys. An older registry
-version, or an interrupted or concurrent write, can leave several overrides. The override under the instance's
-own key then takes precedence, but the instance stays offline if any of the overrides disables it.
+A write stores the override under the requested key and deletes it from the other keys. An older registry
+version, or a create-only, interrupted, or concurrent write, can leave several overrides. The override under
+the instance's own key then takes precedence, but the instance stays offline if any override disables it.
 """
 
 from __future__ import annotations
@@ -62,6 +62,27 @@ def find_counterparts(
     return {other: records.overrides[other] for other in others if _are_counterparts(groups, pod, ref, other)}
 
 
+def find_counterparts_to_delete(
+    groups: EntryGroups, records: DurableRecords, ref: EntryRef
+) -> dict[EntryRef, Override]:
+    """Return the overrides under other keys that are deleted together with the override of ``ref``.
+
+    A tool such as ``apply --prune`` moves an override by writing it under the new key and then deleting the
+    old key. To preserve the new override, a deletion extends to other keys only if ``ref`` is the instance's
+    current key. If ``ref`` has its own override, any newer overrides under other keys are kept.
+    """
+    if not _is_listed(groups, ref):
+        return {}
+    own = select_override(groups, ref, records.overrides.get(ref))
+    found = find_counterparts(groups, records, ref)
+    return {other: each for other, each in found.items() if own is None or each.at <= own.at}
+
+
+def _is_listed(groups: EntryGroups, ref: EntryRef) -> bool:
+    group = groups.get(group_key(ref))
+    return group is not None and any(each.key == ref.key for each in group.listed_at(ref))
+
+
 def find_counterpart_owner(groups: EntryGroups, ref: EntryRef) -> str:
     """Return the pod's UID if the operator or the sidecar has also registered an application's port."""
     pod = _find_pod(groups, ref)
@@ -98,9 +119,8 @@ def list_counterpart_groups(groups: EntryGroups, ref: EntryRef, override: Overri
 
 def is_in_effect(groups: EntryGroups, records: DurableRecords, ref: EntryRef) -> bool:
     """Return whether a stored override applies to an instance that is in its service's instance list."""
-    stored, own_group = records.overrides.get(ref), groups.get(group_key(ref))
-    is_listed = own_group is not None and any(each.key == ref.key for each in own_group.listed_at(ref))
-    if is_listed and select_override(groups, ref, stored):
+    stored = records.overrides.get(ref)
+    if _is_listed(groups, ref) and select_override(groups, ref, stored):
         return True
     return any(
         ref in find_counterparts(groups, records, instance_ref(one.service, one.instance))

@@ -83,8 +83,8 @@ async def test_service_names_with_url_special_characters_are_supported(registry)
 
 async def test_an_instance_is_taken_offline_and_brought_online(registry):
     assert await output_of(registry, "offline", "--absent", "orders", KEY) == (
-        f"Instance {KEY} of service orders marked offline (takes effect only if an instance registers with "
-        "exactly this key; for a pod with rollbook.io/register, the key must end with the pod's UID)\n"
+        f"Instance {KEY} of service orders marked offline (no registered instance matches this key yet; for "
+        "a pod with rollbook.io/register, use a key of the form IP:PORT:CLUSTER:POD_UID)\n"
     )
     await registry.request("POST", INSTANCES, json=BODY)
     output = await output_of(registry, "offline", "orders", "10.0.0.1:8080", "--reason", "disk swap")

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
+from click.testing import CliRunner
 from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 
-from rollbook.model import EntryRef
+from rollbook.model import Entry, EntryRef
 from rollbook.model.records import Override
+from rollbook_cli.commands import main
 from rollbook_registry.naming.model.record_kinds import OverrideChange
 from rollbook_registry.record_kinds import RECORD_CODEC
 
@@ -27,7 +30,38 @@ async def etcd():
 
 @pytest.fixture
 async def registry(etcd, start):
-    return await start(etcd_endpoints=(etcd[1],))
+    registry = await start(etcd_endpoints=(etcd[1],))
+    operator = await registry.client(kind="operator", epoch=1)
+    operator.put(Entry(service="orders", ip="127.0.0.7", port=80, cluster="west", owner="pod", ready=True))
+    await until(lambda: "pod" in registry.catalog.groups)
+    return registry
+
+
+@pytest.fixture
+def run(registry):
+    async def run(*arguments, text=None):
+        result = await asyncio.to_thread(CliRunner().invoke, main, ["--at", registry.url, *arguments], text)
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    return run
+
+
+def make_manifest(key, **values):
+    spec = {"service": "orders", "instance": f"127.0.0.7:80:{key}", **values}
+    return json.dumps(
+        {
+            "apiVersion": "rollbook.io/v1alpha1",
+            "kind": "InstanceOverride",
+            "metadata": {"name": "a"},
+            "spec": spec,
+        }
+    )
+
+
+def describe(registry):
+    (instance,) = registry.catalog.get_service(EARLIER.service_key).instances.values()
+    return instance.enabled, instance.weight
 
 
 def take_offline_elsewhere(etcd):
@@ -72,3 +106,39 @@ async def test_only_one_conditional_write_replaces_the_override(etcd, registry):
     assert await write('"outdated"') == 412
     assert sorted(await asyncio.gather(write(etag), write(etag))) == [200, 412]
     assert len(list_stored_overrides(etcd)) == 1
+
+
+async def test_prune_keeps_the_override_when_the_key_in_a_manifest_changes(etcd, registry, run):
+    for key in ("east:pod", "west:pod", "north:pod"):
+        output = await run("apply", "-f", "-", "--prune", "a", text=make_manifest(key, enabled=False))
+        assert "Warning" not in output
+        assert (describe(registry), len(list_stored_overrides(etcd))) == ((False, 1), 1)
+
+
+@pytest.mark.parametrize("route", ["/override", "?force=true"])
+async def test_deleting_an_earlier_key_keeps_the_override_of_the_current_key(registry, run, route):
+    await run("offline", "orders", "pod")
+    await registry.request("DELETE", INSTANCE.replace("west", "east") + route)
+    assert [ref.cluster for ref in registry.catalog.durable_records.overrides] == ["west"]
+
+
+async def test_create_only_write_keeps_the_instance_offline(etcd, registry, run):
+    take_offline_elsewhere(etcd)
+    assert "keeps offline" in await run("apply", "-f", "-", text=make_manifest("west:pod", weight=9))
+    assert describe(registry) == (False, 9)
+    await run("apply", "-f", "-", text=make_manifest("north:pod", weight=5))
+    await run("override", "delete", "orders", "pod")
+    assert (describe(registry), list_stored_overrides(etcd)) == ((True, 1), [])
+
+
+@pytest.mark.parametrize(("key", "applies"), [("west", False), ("west:name", False), ("east:pod", True)])
+async def test_apply_reports_an_override_that_matches_no_instance(registry, run, key, applies):
+    for _ in range(2):
+        output = await run("apply", "-f", "-", text=make_manifest(key, enabled=False))
+        assert ("no registered instance matches" in output) == describe(registry)[0] != applies
+
+
+@pytest.mark.parametrize(("key", "applies"), [("west:name", False), ("east:pod", True)])
+async def test_offline_reports_an_override_that_matches_no_instance(registry, run, key, applies):
+    output = await run("offline", "--absent", "orders", f"127.0.0.7:80:{key}")
+    assert ("no registered instance matches" in output) == describe(registry)[0] != applies

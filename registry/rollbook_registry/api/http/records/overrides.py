@@ -149,7 +149,8 @@ class OverridesApi:
         self._record_service.check_records_known()
         ref = parameters.build_instance_ref(values)
         with_author = await request.can_see_authors()
-        self._check_override_exists(ref)
+        if ref not in self._records.overrides and self._registry.catalog.find_override(ref) is None:
+            raise _make_missing_error(ref)
         return self._make_override_response(ref, with_author=with_author)
 
     async def set_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
@@ -160,8 +161,10 @@ class OverridesApi:
         The override lasts until you delete it, you force-delete the instance, or the pod is gone. If the pod
         is annotated, its replacement does not inherit the override.
 
-        With `If-Match`, the override is replaced only if the current ETag matches. With `If-None-Match: *`,
-        an existing record is never replaced.
+        With `If-Match`, the override is replaced only if the current ETag matches.
+
+        With `If-None-Match: *`, an existing record is never replaced. If the same port of the pod has an
+        override under another key, both are kept, and the instance stays offline while either disables it.
         """
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_service(request, "override an instance", ref.service_key, ref.owner)
@@ -181,10 +184,9 @@ class OverridesApi:
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_service(request, "delete an override", ref.service_key, ref.owner)
         self._record_service.check_records_known()
-        await self._override_writer.catch_up(ref)
-        self._check_override_exists(ref)
         precondition = await read_precondition(request, ref.service_key)
-        await self._override_writer.delete_override(ref, precondition=precondition)
+        if not await self._override_writer.delete_override(ref, precondition=precondition):
+            raise _make_missing_error(ref)
         return web.Response(status=204)
 
     async def take_offline(self, request: ApiRequest, values: ParameterValues) -> web.Response:
@@ -218,12 +220,6 @@ class OverridesApi:
     def _find_instance(self, ref: EntryRef) -> Instance | None:
         return find_listed_instance(self._registry.catalog, ref)
 
-    def _check_override_exists(self, ref: EntryRef) -> None:
-        if ref not in self._records.overrides and self._registry.catalog.find_override(ref) is None:
-            raise Problem(
-                "not_found", f"instance {ref.key} of service {ref.service} has no override", field="key"
-            )
-
     def _make_override_response(self, ref: EntryRef, *, with_author: bool = True) -> web.Response:
         effective = self._registry.catalog.find_override(ref)
         stored = self._records.overrides.get(ref, effective)
@@ -236,6 +232,10 @@ class OverridesApi:
             OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref)),
             headers={"ETag": compute_etag(stored)},
         )
+
+
+def _make_missing_error(ref: EntryRef) -> Problem:
+    return Problem("not_found", f"service {ref.service} has no override under key {ref.key}", field="key")
 
 
 def _present_override(override: Override, *, with_author: bool) -> Override:

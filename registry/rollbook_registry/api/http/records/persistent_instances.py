@@ -16,7 +16,7 @@ from rollbook_registry.api.http.serving.service_access import find_service_filte
 from rollbook_registry.auth.audit import present_record
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
-from rollbook_registry.naming.state.effective_overrides import find_counterparts
+from rollbook_registry.naming.state.effective_overrides import find_counterparts_to_delete
 from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ class PersistentInstancesApi:
         # Catch up with the store to find records that other replicas wrote. Ignore the result, so that an
         # instance without durable records can be removed even while the store is unavailable.
         await self._record_service.confirm_current()
-        counterparts = find_counterparts(self._registry.catalog.groups, self._records, ref)
+        counterparts = find_counterparts_to_delete(self._registry.catalog.groups, self._records, ref)
         deleted: list[RecordChange] = [OverrideChange(other, None) for other in counterparts]
         if ref in self._records.persistent_instances:
             deleted.append(PersistentInstanceChange(ref, None))
