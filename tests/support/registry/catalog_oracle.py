@@ -264,14 +264,27 @@ class Oracle:
         for group, said in groups.items():
             found |= self._pod(said) if isinstance(group, str) else self._endpoint(group, said)
         for (service, _), seen in found.items():
-            for ref, override in self.overrides.items():
-                named = (ref.service_key, ref.ip, ref.port, ref.cluster, ref.owner)
-                if named == (service, seen["ip"], seen["port"], seen["cluster"], seen["owner"]):
-                    if override.enabled is not None:
-                        seen["enabled"] = override.enabled
-                    if override.weight is not None:
-                        seen["weight"] = override.weight
+            self._apply_overrides(service, seen)
         return found
+
+    def _apply_overrides(self, service: Any, seen: dict[str, Any]) -> None:
+        """Apply the instance's override. A pod's port also uses the overrides of other instance clusters."""
+        refs = [
+            ref
+            for ref in self.overrides
+            if (ref.service_key, ref.ip, ref.port, ref.owner)
+            == (service, seen["ip"], seen["port"], seen["owner"])
+            and (ref.owner or ref.cluster == seen["cluster"])
+        ]
+        if not refs:
+            return
+        override = self.overrides[max(refs, key=lambda ref: (ref.cluster == seen["cluster"], ref.key))]
+        if override.enabled is not None:
+            seen["enabled"] = override.enabled
+        if override.weight is not None:
+            seen["weight"] = override.weight
+        if any(self.overrides[ref].enabled is False for ref in refs):
+            seen["enabled"] = False
 
     def _pod(self, said: list[Registration]) -> dict[tuple[Any, str], dict[str, Any]]:
         publishers = sorted((s for s in said if s.kind != OPERATOR), key=lambda s: s.order)
