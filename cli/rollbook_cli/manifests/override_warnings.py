@@ -1,49 +1,56 @@
-"""Warns about overrides that ``rollbook apply`` has stored, but that do not have the intended effect.
+"""Warns about overrides that ``rollbook apply`` has stored, but that may not have the intended effect.
 
 These cases are not errors, because a manifest can be applied before its instance registers.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import TYPE_CHECKING
 
 import click
 
-from rollbook.net.http_client import instance_url_path
-from rollbook_cli.manifests.registry_requests import map_in_parallel
+from rollbook.model.identifiers import parse_instance_key
 from rollbook_cli.manifests.schema import InstanceOverride, Record, record_id
 from rollbook_cli.services.overrides import KEY_ADVICE, fetch_overrides
-from rollbook_common.api.responses import OverrideShown
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook_cli.connection.api_client import ApiClient
+    from rollbook_common.api.responses import OverrideListed
 
 
 async def warn_of_ineffective_overrides(api: ApiClient, records: Iterable[Record]) -> None:
-    overrides = [each for each in records if isinstance(each, InstanceOverride)]
-    if not overrides:
-        return
-    stored = {(o.namespace, o.group, o.service, o.key): o for o in await fetch_overrides(api)}
-    with_offline_instances = {key[:3] for key, each in stored.items() if each.override.enabled is False}
+    wanted = {
+        (each.namespace, each.group, each.service, each.instance): record_id(each)
+        for each in records
+        if isinstance(each, InstanceOverride)
+    }
+    stored = await fetch_overrides(api) if wanted else []
+    keys_by_port = defaultdict(list)
+    for each in stored:
+        if each.present:
+            keys_by_port[_get_port(each)].append(each.key)
+    for each in stored:
+        name = wanted.get((each.namespace, each.group, each.service, each.key))
+        if name is not None and (problem := _describe_problem(each, keys_by_port[_get_port(each)])):
+            click.echo(f"Warning: {name} {problem}", err=True)
 
-    async def find_problem(record: InstanceOverride) -> str:
-        service = (record.namespace, record.group, record.service)
-        found = stored.get((*service, record.instance))
-        if found is None:
-            return "was applied, but the registry does not list it; check again with `rollbook override get`"
-        if not found.present:
-            return f"has no effect yet, because no registered instance matches its key; {KEY_ADVICE}"
-        if record.enabled is not False and service in with_offline_instances:
-            path = f"{instance_url_path(record.service, record.instance)}/override"
-            shown = await api.get(path, OverrideShown, {"namespace": record.namespace, "group": record.group})
-            if shown.override.enabled is False:
-                return (
-                    "applies to an instance that another override keeps offline; see `rollbook override get`"
-                )
-        return ""
 
-    for record, problem in zip(overrides, await map_in_parallel(find_problem, overrides), strict=True):
-        if problem:
-            click.echo(f"Warning: {record_id(record)} {problem}", err=True)
+def _get_port(override: OverrideListed) -> tuple[object, ...]:
+    key = parse_instance_key(override.key)
+    return override.namespace, override.group, override.service, key.ip, key.port
+
+
+def _describe_problem(override: OverrideListed, keys_of_port: list[str]) -> str:
+    if not override.present:
+        return f"has no effect yet, because no registered instance matches its key; {KEY_ADVICE}"
+    others = [key for key in keys_of_port if key != override.key]
+    # Instances without a pod UID are independent of each other, even if they have the same port.
+    if others and any(parse_instance_key(key).owner for key in keys_of_port):
+        return (
+            f"may not take effect, because the same instance also has an override under {', '.join(others)}; "
+            "compare them with `rollbook override get`"
+        )
+    return ""

@@ -122,8 +122,11 @@ class OverrideWriter:
         access = await self._fetch_access(ref)
         stamped = self._authorize_and_stamp(ref, access, override)
         self._check_pod_not_ended(ref)
+        # An ETag covers only one record, so the client may not have seen the overrides under other keys.
+        edits_own_record = precondition.if_match is not None and ref in self._records.overrides
+        keeps_counterparts = precondition.must_be_new or (edits_own_record and not override.enabled)
         await self._replace(ref, stamped, precondition)
-        if not precondition.must_be_new:
+        if not keeps_counterparts:
             await self._delete_counterparts(access.counterparts)
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:

@@ -5,7 +5,7 @@ or the sidecar registered the port, but not if the application did. It also incl
 which can change. Instances that represent the same port are *counterparts*, and they share an override.
 
 A write stores the override under the requested key and deletes it from the other keys. An older registry
-version, or a create-only, interrupted, or concurrent write, can leave several overrides. The override under
+version, or a conditional, interrupted, or concurrent write, can leave several overrides. The override under
 the instance's own key then takes precedence, but the instance stays offline if any override disables it.
 """
 

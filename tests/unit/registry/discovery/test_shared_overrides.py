@@ -122,10 +122,20 @@ async def test_deleting_an_earlier_key_keeps_the_override_of_the_current_key(reg
     assert [ref.cluster for ref in registry.catalog.durable_records.overrides] == ["west"]
 
 
-async def test_create_only_write_keeps_the_instance_offline(etcd, registry, run):
+async def test_applying_a_weight_keeps_the_offline_override_under_another_key(etcd, registry, run):
     take_offline_elsewhere(etcd)
-    assert "keeps offline" in await run("apply", "-f", "-", text=make_manifest("west:pod", weight=9))
-    assert describe(registry) == (False, 9)
+    for weight in (8, 9):
+        assert EARLIER.key in await run("apply", "-f", "-", text=make_manifest("west:pod", weight=weight))
+        assert describe(registry) == (False, weight)
+    await run("override", "set", "orders", "pod", "--enabled")
+    assert describe(registry) == (True, 9)
+
+
+async def test_overrides_under_several_keys_are_applied_and_deleted_together(etcd, registry, run):
+    for weight in (8, 9):
+        text = "\n---\n".join(make_manifest(key, weight=weight) for key in ("east:pod", "west:pod"))
+        assert (await run("apply", "-f", "-", text=f"---\n{text}")).count("may not take effect") == 2
+        assert describe(registry) == (True, weight)
     await run("apply", "-f", "-", text=make_manifest("north:pod", weight=5))
     await run("override", "delete", "orders", "pod")
     assert (describe(registry), list_stored_overrides(etcd)) == ((True, 1), [])

@@ -161,10 +161,12 @@ class OverridesApi:
         The override lasts until you delete it, you force-delete the instance, or the pod is gone. If the pod
         is annotated, its replacement does not inherit the override.
 
-        With `If-Match`, the override is replaced only if the current ETag matches.
+        With `If-Match`, the override is replaced only if the current ETag matches. With `If-None-Match: *`,
+        an existing record is never replaced.
 
-        With `If-None-Match: *`, an existing record is never replaced. If the same port of the pod has an
-        override under another key, both are kept, and the instance stays offline while either disables it.
+        A pod's port can have overrides under several keys, and it stays offline while any of them disables
+        it. A conditional request keeps the overrides that its condition does not cover, unless it combines
+        `If-Match` with `"enabled": true`.
         """
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_service(request, "override an instance", ref.service_key, ref.owner)
@@ -178,6 +180,8 @@ class OverridesApi:
 
     async def delete_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete an instance's override.
+
+        If you use the current key of a pod's port, older overrides under its other keys are also deleted.
 
         With `If-Match`, the override is deleted only if the current ETag matches.
         """
