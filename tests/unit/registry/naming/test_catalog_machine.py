@@ -569,7 +569,9 @@ class SelfPreservationMachine(CatalogMachine):
 
     def check_expirations(self, overdue, kept, speaking):
         now, limits = self.state.now, self.protected
-        if overdue and (self.window is None or now >= self.window["ends"]):
+        # If a window kept a lease, the next window starts immediately, even if that lease has recovered.
+        has_kept = self.window is not None and self.window.get("has_kept", False)
+        if (overdue or has_kept) and (self.window is None or now >= self.window["ends"]):
             self.window = {"ends": now + limits.window, "leases": len(speaking), "spent": 0, "kept": set()}
         window = self.window
         if window is None:
@@ -582,6 +584,8 @@ class SelfPreservationMachine(CatalogMachine):
         assert not gone or window["spent"] <= allowed
         assert kept <= window["kept"] or window["spent"] >= allowed, "kept a lease despite spare budget"
         window["kept"] = kept
+        if kept:
+            window["has_kept"] = True
 
 
 class QuotaMachine(CatalogMachine):
