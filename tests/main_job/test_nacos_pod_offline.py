@@ -181,14 +181,13 @@ async def test_concurrent_writes_under_both_keys_keep_the_port_offline(own):
         assert own.describe() == [(False, {})]
 
 
-@pytest.mark.parametrize("undo", [("POST", "online"), ("DELETE", "override")])
-async def test_one_request_brings_back_a_port_that_is_offline_under_both_keys(own, undo):
+async def test_one_request_brings_back_a_port_that_is_offline_under_both_keys(own):
     await own.register("grpc")
     await administer(own, "application", "POST", "offline")
     await own.scene.registry.server.record_service.write_records(
         OverrideChange(DECLARED.ref, Override(enabled=False))
     )
-    await administer(own, "application", *undo)
+    await administer(own, "operator", "POST", "online")
     assert own.describe() == [(True, {})]
     assert not own.scene.registry.catalog.durable_records.overrides
 

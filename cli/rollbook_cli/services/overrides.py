@@ -197,6 +197,11 @@ async def set_override(
         await warn_before_offline(api, service, keys)
     for key in keys:
         answer = await retry_if_changed(f"the override of instance {key}", partial(read_and_write, key))
+        if enabled and answer.override.enabled is False:
+            raise click.ClickException(
+                f"the override was saved, but another override keeps instance {key} offline. To bring the "
+                "instance back, run `rollbook online`."
+            )
         note = await _describe_effect(api, service, answer.key) if absent else ""
         values = format_override(answer.override) + note
         click.echo(f"Override set for instance {answer.key} of service {service}: {values}")
@@ -210,11 +215,11 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
 
     INSTANCE is a pod name, pod UID, address, instance ID or instance key.
     """
-    # A pod's port can have overrides under several keys, so delete each current key twice. The registry keeps
-    # newer overrides under other keys on the first request, and deletes them on the second.
+    # A pod's port can have overrides under several keys, so delete each current key twice. The first request
+    # deletes the override under that key, and the second request deletes the others.
     present = await find_present_keys(api, service, which)
     keys = dict.fromkeys(present + await _find_overridden_keys(api, service, which))
-    has_deleted = False
+    deleted = set()
     for key in (*keys, *present):
         try:
             await api.send_json("DELETE", f"{instance_url_path(service, key)}/override", type(None))
@@ -222,9 +227,10 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
             if error.code != "not_found":
                 raise
         else:
-            has_deleted = True
-            click.echo(f"Override deleted for instance {key} of service {service}")
-    if not has_deleted:
+            if key not in deleted:
+                click.echo(f"Override deleted for instance {key} of service {service}")
+            deleted.add(key)
+    if not deleted:
         await print_hints(api, service)
         raise click.ClickException(
             f"no override found for instance {which} of service {service}. {_UNREGISTERED_HINT}"

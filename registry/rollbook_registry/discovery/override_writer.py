@@ -124,9 +124,8 @@ class OverrideWriter:
         self._check_pod_not_ended(ref)
         # An ETag covers only one record, so the client may not have seen the overrides under other keys.
         edits_own_record = precondition.if_match is not None and ref in self._records.overrides
-        keeps_counterparts = precondition.must_be_new or (edits_own_record and not override.enabled)
         await self._replace(ref, stamped, precondition)
-        if not keeps_counterparts:
+        if not (precondition.must_be_new or edits_own_record):
             await self._delete_counterparts(access.counterparts)
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
@@ -209,15 +208,18 @@ class OverrideWriter:
         return any(not e.entry.enabled for group in found for e in group.entries if e.ref.port == ref.port)
 
     async def delete_override(self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL) -> bool:
-        """Delete an instance's override. Return ``False`` if there is nothing to delete through this key."""
+        """Delete the override under a key or, if there is none, the overrides of its counterparts.
+
+        Return ``False`` if there is nothing to delete.
+        """
         access = await self._fetch_access(ref)
-        counterparts = find_counterparts_to_delete(self._catalog.groups, self._records, ref)
-        if ref not in self._records.overrides and not counterparts:
+        is_stored = ref in self._records.overrides
+        if not (is_stored or find_counterparts_to_delete(self._catalog.groups, self._records, ref)):
             return False
         self._authorize(ref, access)
         await self._replace(ref, None, precondition)
-        # Delete only the overrides that the permission check covered.
-        await self._delete_counterparts({k: v for k, v in access.counterparts.items() if k in counterparts})
+        if not is_stored:
+            await self._delete_counterparts(access.counterparts)
         return True
 
     async def delete_override_if(self, ref: EntryRef, *, condition: Callable[[Override], bool]) -> bool:

@@ -29,6 +29,7 @@ from rollbook_registry.console.services.service_settings import make_check_field
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.reports.explanations import find_listed_instance
+from rollbook_registry.naming.state.effective_overrides import find_counterparts
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
@@ -185,13 +186,22 @@ class InstanceActions:
         service, ref = read_instance(request)
         stored = self._records.overrides.get(ref) or self._registry.catalog.find_override(ref)
         call = make_service_call("delete_override", service, instance=ref.key).if_unchanged(stored)
-        return Action(
-            title=gettext("Delete override for %(address)s", address=_format_address(ref)),
-            effect=gettext(
+        if ref in self._records.overrides and find_counterparts(
+            self._registry.catalog.groups, self._records, ref
+        ):
+            effect = gettext(
+                "This instance has several overrides, and only one will be deleted. To restore its "
+                "registered values, repeat this action."
+            )
+        else:
+            effect = gettext(
                 "Clients of %(service)s will see the instance's registered values again. If the "
                 "override took the instance offline, it will come back online.",
                 service=service.name,
-            ),
+            )
+        return Action(
+            title=gettext("Delete override for %(address)s", address=_format_address(ref)),
+            effect=effect,
             button=gettext("Delete override"),
             make_call=lambda _: call,
             check_permission=lambda viewer: self._can.check_override(

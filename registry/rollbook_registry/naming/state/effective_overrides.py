@@ -65,17 +65,12 @@ def find_counterparts(
 def find_counterparts_to_delete(
     groups: EntryGroups, records: DurableRecords, ref: EntryRef
 ) -> dict[EntryRef, Override]:
-    """Return the overrides under other keys that are deleted together with the override of ``ref``.
+    """Return the overrides under other keys that a client can delete through ``ref``.
 
-    A tool such as ``apply --prune`` moves an override by writing it under the new key and then deleting the
-    old key. To preserve the new override, a deletion extends to other keys only if ``ref`` is the instance's
-    current key. If ``ref`` has its own override, any newer overrides under other keys are kept.
+    A client can move an override by writing the new key and then deleting the old one. To preserve the new
+    override, only the instance's current key gives access to the other keys.
     """
-    if not _is_listed(groups, ref):
-        return {}
-    own = select_override(groups, ref, records.overrides.get(ref))
-    found = find_counterparts(groups, records, ref)
-    return {other: each for other, each in found.items() if own is None or each.at <= own.at}
+    return find_counterparts(groups, records, ref) if _is_listed(groups, ref) else {}
 
 
 def _is_listed(groups: EntryGroups, ref: EntryRef) -> bool:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 
 import pytest
 from click.testing import CliRunner
+from tests.support.console.html_client import visitor
 from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 
 from rollbook.model import Entry, EntryRef
 from rollbook.model.records import Override
 from rollbook_cli.commands import main
+from rollbook_registry.console.framework.rendering import make_instance_url
 from rollbook_registry.naming.model.record_kinds import OverrideChange
 from rollbook_registry.record_kinds import RECORD_CODEC
 
@@ -39,9 +42,9 @@ async def registry(etcd, start):
 
 @pytest.fixture
 def run(registry):
-    async def run(*arguments, text=None):
+    async def run(*arguments, text=None, status=0):
         result = await asyncio.to_thread(CliRunner().invoke, main, ["--at", registry.url, *arguments], text)
-        assert result.exit_code == 0, result.output
+        assert result.exit_code == status, result.output
         return result.output
 
     return run
@@ -127,7 +130,8 @@ async def test_applying_a_weight_keeps_the_offline_override_under_another_key(et
     for weight in (8, 9):
         assert EARLIER.key in await run("apply", "-f", "-", text=make_manifest("west:pod", weight=weight))
         assert describe(registry) == (False, weight)
-    await run("override", "set", "orders", "pod", "--enabled")
+    assert "rollbook online" in await run("override", "set", "orders", "pod", "--enabled", status=1)
+    await run("online", "orders", "pod")
     assert describe(registry) == (True, 9)
 
 
@@ -152,3 +156,27 @@ async def test_apply_reports_an_override_that_matches_no_instance(registry, run,
 async def test_offline_reports_an_override_that_matches_no_instance(registry, run, key, applies):
     output = await run("offline", "--absent", "orders", f"127.0.0.7:80:{key}")
     assert ("no registered instance matches" in output) == describe(registry)[0] != applies
+
+
+async def test_pruning_leaves_exactly_the_overrides_in_the_manifests(registry, run):
+    rng = random.Random(1)
+    for _ in range(25):
+        wanted = {
+            name: rng.random() < 0.5 for name in rng.sample(["east", "west", "north"], rng.randint(1, 3))
+        }
+        text = "".join(f"---\n{make_manifest(f'{name}:pod', enabled=on)}\n" for name, on in wanted.items())
+        await run("apply", "-f", "-", "--prune", "a", text=text)
+        stored = registry.catalog.durable_records.overrides
+        assert {ref.cluster: override.enabled for ref, override in stored.items()} == wanted
+        assert describe(registry)[0] == all(wanted.values())
+
+
+async def test_console_says_that_a_deletion_leaves_another_override(etcd, registry, run):
+    take_offline_elsewhere(etcd)
+    await run("apply", "-f", "-", text=make_manifest("west:pod", weight=9))
+    page = make_instance_url(EARLIER.service_key, INSTANCE.rpartition("/")[2]) + "/override/delete"
+    async with visitor(registry) as person:
+        for has_several in (True, False):
+            assert ("several overrides" in await person.open(page)) == has_several
+            await person.submit()
+            assert describe(registry) == (not has_several, 1)

@@ -144,7 +144,8 @@ class OverridesApi:
     async def get_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get an instance's override.
 
-        The response omits values that were not written for the pod that now has the instance's address.
+        If this key has no override, the response contains the override under another key of the same pod and
+        port. Values that were set for a previous pod at this address are omitted.
         """
         self._record_service.check_records_known()
         ref = parameters.build_instance_ref(values)
@@ -165,8 +166,8 @@ class OverridesApi:
         an existing record is never replaced.
 
         A pod's port can have overrides under several keys, and it stays offline while any of them disables
-        it. A conditional request keeps the overrides that its condition does not cover, unless it combines
-        `If-Match` with `"enabled": true`.
+        it. `If-None-Match: *` checks only this key and keeps the other overrides. `If-Match` also keeps them,
+        unless this key has no override of its own.
         """
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_service(request, "override an instance", ref.service_key, ref.owner)
@@ -181,7 +182,8 @@ class OverridesApi:
     async def delete_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete an instance's override.
 
-        If you use the current key of a pod's port, older overrides under its other keys are also deleted.
+        If the instance is registered under this key but the key has no override, the request deletes the
+        overrides under the other keys of the same pod and port.
 
         With `If-Match`, the override is deleted only if the current ETag matches.
         """
