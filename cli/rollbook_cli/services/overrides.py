@@ -214,13 +214,19 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
     """Delete an override and restore the registered values.
 
     INSTANCE is a pod name, pod UID, address, instance ID or instance key.
+
+    If a pod's port has several overrides, the command deletes all of them. To delete only one, pass its full
+    key, as shown by `rollbook override get`.
     """
-    # A pod's port can have overrides under several keys, so delete each current key twice. The first request
-    # deletes the override under that key, and the second request deletes the others.
-    present = await find_present_keys(api, service, which)
-    keys = dict.fromkeys(present + await _find_overridden_keys(api, service, which))
+    stored = await _find_overridden_keys(api, service, which)
+    if which in stored:
+        keys = [which]
+    else:
+        # Delete each current key twice. The first request deletes the override under that key, and the second
+        # request deletes the overrides under the port's other keys.
+        keys = 2 * await find_present_keys(api, service, which) + stored
     deleted = set()
-    for key in (*keys, *present):
+    for key in keys:
         try:
             await api.send_json("DELETE", f"{instance_url_path(service, key)}/override", type(None))
         except RefusedError as error:
