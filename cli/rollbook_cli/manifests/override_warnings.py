@@ -51,6 +51,6 @@ def _describe_problem(override: OverrideListed, keys_of_port: list[str]) -> str:
     if others and any(parse_instance_key(key).owner for key in keys_of_port):
         return (
             f"may not take effect, because the same instance also has an override under {', '.join(others)}; "
-            "to remove it, pass that key to `rollbook override delete`"
+            "remove each unwanted override with `rollbook override delete SERVICE KEY`"
         )
     return ""

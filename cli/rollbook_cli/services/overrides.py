@@ -215,16 +215,17 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
 
     INSTANCE is a pod name, pod UID, address, instance ID or instance key.
 
-    If a pod's port has several overrides, the command deletes all of them. To delete only one, pass its full
+    If the instance has several overrides, the command deletes all of them. To delete only one, pass its full
     key, as shown by `rollbook override get`.
     """
     stored = await _find_overridden_keys(api, service, which)
-    if which in stored:
-        keys = [which]
+    present = await find_present_keys(api, service, which)
+    if which in present or which in stored:
+        keys = [key for key in stored if key == which]
     else:
         # Delete each current key twice. The first request deletes the override under that key, and the second
         # request deletes the overrides under the port's other keys.
-        keys = 2 * await find_present_keys(api, service, which) + stored
+        keys = [*present, *present, *stored]
     deleted = set()
     for key in keys:
         try:
@@ -239,7 +240,8 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
     if not deleted:
         await print_hints(api, service)
         raise click.ClickException(
-            f"no override found for instance {which} of service {service}. {_UNREGISTERED_HINT}"
+            f"no override found for instance {which} of service {service}. Run `rollbook override get` to "
+            "find the key under which the override is stored."
         )
 
 

@@ -161,8 +161,9 @@ async def test_offline_reports_an_override_that_matches_no_instance(registry, ru
 async def test_override_delete_with_a_full_key_deletes_only_that_override(etcd, registry, run):
     take_offline_elsewhere(etcd)
     await run("apply", "-f", "-", text=make_manifest("west:pod", weight=9))
-    await run("override", "delete", "orders", "127.0.0.7:80:west:pod")
-    assert describe(registry) == (False, 1)
+    for status in (0, 1):
+        await run("override", "delete", "orders", "127.0.0.7:80:west:pod", status=status)
+        assert describe(registry) == (False, 1)
 
 
 async def test_pruning_leaves_exactly_the_overrides_in_the_manifests(registry, run):
