@@ -119,39 +119,52 @@ class OverrideWriter:
     async def write_override(
         self, ref: EntryRef, override: Override, *, precondition: Precondition = UNCONDITIONAL
     ) -> None:
-        access = await self._fetch_access(ref)
-        stamped = self._authorize_and_stamp(ref, access, override)
-        self._check_pod_not_ended(ref)
-        # An ETag covers only one record, so the client may not have seen the overrides under other keys.
-        edits_own_record = precondition.if_match is not None and ref in self._records.overrides
-        await self._replace(ref, stamped, precondition)
-        if not (precondition.must_be_new or edits_own_record):
-            await self._delete_counterparts(access.counterparts)
+        await self._commit(ref, lambda _: override, precondition, is_blind=precondition == UNCONDITIONAL)
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
+        await self._commit(ref, update, UNCONDITIONAL, is_blind=False)
+
+    async def _commit(
+        self,
+        ref: EntryRef,
+        update: Callable[[Override], Override],
+        precondition: Precondition,
+        *,
+        is_blind: bool,
+    ) -> None:
+        """Write an override. A blind write ignores the old values, so contention cannot fail it."""
         self._check_pod_not_ended(ref)
+        change: OverrideChange | None = None
+        replaced: dict[EntryRef, Override] = {}
 
         def update_stored(stored: OverrideChange) -> OverrideChange:
+            nonlocal change, replaced
             access = self._find_access(ref, stored.override)
-            wanted = update(access.current or Override())
-            return OverrideChange(ref, self._authorize_and_stamp(ref, access, wanted))
+            stamped = self._authorize_and_stamp(ref, access, update(access.current or Override()))
+            self._check_precondition(ref, stored.override, precondition)
+            # An ETag covers only one record, so the client may not have seen the overrides under other keys.
+            edits_own_record = precondition.if_match is not None and stored.override is not None
+            replaced = {} if precondition.must_be_new or edits_own_record else access.counterparts
+            change = OverrideChange(ref, stamped)
+            return change
 
-        counterparts = (await self._fetch_access(ref)).counterparts
-        await self._record_service.update_record(OverrideChange(ref, None), update_stored)
-        await self._delete_counterparts(counterparts)
+        try:
+            await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+        except Problem as problem:
+            if not is_blind or change is None or problem.code not in {"conflict", "too_large"}:
+                raise
+            await replace_record(self._record_service, change, UNCONDITIONAL, needs_old_record=False)
+        await self._delete_counterparts(replaced)
 
     async def _delete_counterparts(self, counterparts: dict[EntryRef, Override]) -> None:
         for other, override in counterparts.items():
             # Keep an override that has changed, so that concurrent writes cannot delete each other's results.
             await self.delete_override_if(other, condition=override.__eq__)
 
-    async def _replace(self, ref: EntryRef, override: Override | None, precondition: Precondition) -> None:
-        if precondition.if_match is not None and ref not in self._records.overrides:
-            # The ETag may belong to a counterpart's override, so check it against the effective override.
-            # Then require this key to still be unused at commit time, to detect a concurrent write to it.
-            precondition.check(self._catalog.find_override(ref))
-            precondition = Precondition(must_be_new=True)
-        await replace_record(self._record_service, OverrideChange(ref, override), precondition)
+    def _check_precondition(self, ref: EntryRef, stored: Override | None, precondition: Precondition) -> None:
+        # If the key has no override, the ETag may belong to a counterpart's override.
+        is_shared = stored is None and precondition.if_match is not None
+        precondition.check(self._catalog.find_override(ref) if is_shared else stored)
 
     def _authorize_and_stamp(self, ref: EntryRef, access: OverrideAccess, wanted: Override) -> Override:
         before = access.current or Override()
@@ -217,7 +230,10 @@ class OverrideWriter:
         if not (is_stored or find_counterparts_to_delete(self._catalog.groups, self._records, ref)):
             return False
         self._authorize(ref, access)
-        await self._replace(ref, None, precondition)
+        if not is_stored and precondition.if_match is not None:
+            self._check_precondition(ref, None, precondition)
+            precondition = Precondition(must_be_new=True)  # detects a concurrent write to this key
+        await replace_record(self._record_service, OverrideChange(ref, None), precondition)
         if not is_stored:
             await self._delete_counterparts(access.counterparts)
         return True

@@ -188,3 +188,10 @@ async def test_console_says_that_a_deletion_leaves_another_override(etcd, regist
             assert ("several overrides" in await person.open(page)) == has_several
             await person.submit()
             assert describe(registry) == (not has_several, 1)
+
+
+async def test_contention_does_not_fail_unconditional_writes(etcd, registry):
+    take_offline_elsewhere(etcd)
+    writes = (registry.request("PUT", f"{INSTANCE}/override", json={"weight": n}) for n in range(40))
+    assert {status for status, _, _ in await asyncio.gather(*writes)} == {200}
+    assert (describe(registry)[0], len(list_stored_overrides(etcd))) == (True, 1)
