@@ -90,7 +90,8 @@ def _change_override(number: int, value: int, rng: random.Random) -> Request:
     def online(known: Record) -> Record:
         if known is None or known[0] is None:
             return known
-        return None if known[1] is None else (None, *known[1:])
+        # `online` restores the reason of the PUT that set the weight. Both are derived from the same value.
+        return None if known[1] is None else (None, known[1], str(round(known[1] * 100)))
 
     def shown(body: Any) -> Record:
         return _overridden(body["override"])
