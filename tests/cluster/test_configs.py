@@ -259,6 +259,12 @@ def test_configurations_of_every_size_survive_a_restore_and_a_new_registry_pod(r
     contents = {f"/configs/durable-{size}.yaml": yaml_of_size(size, 1) for size in SIZES.values()}
     for path, content in contents.items():
         registry.call("PUT", path, content)
+    # An import fails if the operator changes a record at the same time.
+    wait_until(
+        lambda: not json.loads(registry.call("GET", "/configs?source=configmap"))["configs"],
+        what="the operator has cleaned up after the ConfigMaps of earlier tests",
+        seconds=120,
+    )
     backup = registry.records("export")
     for path, content in contents.items():
         registry.call("PUT", path, yaml_of_size(len(content), 2))
