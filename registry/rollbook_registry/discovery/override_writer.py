@@ -17,7 +17,7 @@ from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
 from rollbook_registry.discovery.offline_undo import restore_online_state, save_online_state
 from rollbook_registry.discovery.override_access import OverrideAccess
-from rollbook_registry.discovery.record_replacement import replace_record
+from rollbook_registry.discovery.record_replacement import is_caused_by_old_record, replace_record
 from rollbook_registry.naming.model.merge import group_key
 from rollbook_registry.naming.model.record_kinds import (
     Override,
@@ -151,7 +151,7 @@ class OverrideWriter:
         try:
             await self._record_service.update_record(OverrideChange(ref, None), update_stored)
         except Problem as problem:
-            if not is_blind or change is None or problem.code not in {"conflict", "too_large"}:
+            if not is_blind or change is None or not is_caused_by_old_record(problem):
                 raise
             await replace_record(self._record_service, change, UNCONDITIONAL, needs_old_record=False)
         await self._delete_counterparts(replaced)

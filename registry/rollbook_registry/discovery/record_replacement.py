@@ -14,6 +14,14 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.record_service import RecordService
 
 
+def is_caused_by_old_record(problem: Problem) -> bool:
+    """Return whether contention or the old record's size may have caused an update to fail.
+
+    Neither prevents an unconditional write.
+    """
+    return problem.code in {"conflict", "too_large"}
+
+
 async def replace_record(
     record_service: RecordService,
     change: CatalogChange,
@@ -36,8 +44,7 @@ async def replace_record(
     try:
         await record_service.update_record(kind(change[0], None), replace_stored)
     except Problem as problem:
-        # Neither contention nor the size of the old record must fail an unconditional write.
-        if not is_unconditional or problem.code not in {"conflict", "too_large"}:
+        if not (is_unconditional and is_caused_by_old_record(problem)):
             raise
         await record_service.write_records(change)
         audit_replacement(change)
