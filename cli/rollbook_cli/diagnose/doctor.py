@@ -54,6 +54,7 @@ from rollbook_cli.diagnose.doctor_installation import (
 )
 from rollbook_cli.diagnose.doctor_kubernetes import check_cluster
 from rollbook_cli.diagnose.doctor_nacos_clients import check_nacos_clients
+from rollbook_cli.diagnose.doctor_overrides import check_overrides
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, print_result
 from rollbook_cli.subcommand_base import CommandWithGlobalOptions
@@ -347,6 +348,8 @@ class _Server:
         ):
             async for finding in check():
                 yield finding
+        for fields in await check_overrides(self._api):
+            yield Finding(*fields)
         yield await self._check_sessions()
         yield await self._check_grpc()
         for finding in installation_findings:

@@ -12,7 +12,8 @@ import click
 
 from rollbook.model.identifiers import parse_instance_key
 from rollbook_cli.manifests.schema import InstanceOverride, Record, record_id
-from rollbook_cli.services.overrides import KEY_ADVICE, fetch_overrides
+from rollbook_cli.services.fetching import fetch_overrides, get_service_key
+from rollbook_cli.services.overrides import KEY_ADVICE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -31,16 +32,19 @@ async def warn_of_ineffective_overrides(api: ApiClient, records: Iterable[Record
     keys_by_port = defaultdict(list)
     for each in stored:
         if each.present:
-            keys_by_port[_get_port(each)].append(each.key)
+            for port in _get_ports(each):
+                keys_by_port[port].append(each.key)
     for each in stored:
-        name = wanted.get((each.namespace, each.group, each.service, each.key))
-        if name is not None and (problem := _describe_problem(each, keys_by_port[_get_port(each)])):
-            click.echo(f"Warning: {name} {problem}", err=True)
+        if name := wanted.get((*get_service_key(each), each.key)):
+            keys = sorted({key for port in _get_ports(each) for key in keys_by_port[port]})
+            if problem := _describe_problem(each, keys):
+                click.echo(f"Warning: {name} {problem}", err=True)
 
 
-def _get_port(override: OverrideListed) -> tuple[object, ...]:
+def _get_ports(override: OverrideListed) -> list[tuple[object, ...]]:
+    """Identify a port both by its address and by its pod, because a dual-stack pod has two addresses."""
     key = parse_instance_key(override.key)
-    return override.namespace, override.group, override.service, key.ip, key.port
+    return [(get_service_key(override), host, key.port) for host in (key.ip, override.pod) if host]
 
 
 def _describe_problem(override: OverrideListed, keys_of_port: list[str]) -> str:

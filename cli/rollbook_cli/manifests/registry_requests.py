@@ -47,7 +47,7 @@ from rollbook_cli.manifests.schema import (
     make_spec,
 )
 from rollbook_cli.output.formats import select_fields
-from rollbook_cli.services.overrides import fetch_overrides
+from rollbook_cli.services.fetching import fetch_overrides
 from rollbook_common.api.record_specs import parse_instance_spec
 from rollbook_common.api.responses import PersistentInstances
 from rollbook_common.program.progress import Progress

@@ -22,9 +22,8 @@ from rollbook_cli.output.formats import WIDE, output_option, print_result
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.services import resource_type_argument
 from rollbook_cli.services.explain_and_events import format_events, format_override
-from rollbook_cli.services.fetching import fetch_outages, get_service_key
+from rollbook_cli.services.fetching import fetch_outages, fetch_overrides, get_service_key
 from rollbook_cli.services.missing_service_hints import add_hints, print_hints
-from rollbook_cli.services.overrides import fetch_overrides
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_cli.services.split import describe_split, format_split
 from rollbook_cli.services.tables_and_states import describe_outage, format_service_state, make_instance_rows

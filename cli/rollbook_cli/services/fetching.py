@@ -1,4 +1,4 @@
-"""Fetches services, instances and outages for the commands that list them."""
+"""Fetches services, instances, overrides and outages for the commands that list them."""
 
 from __future__ import annotations
 
@@ -17,11 +17,10 @@ from rollbook_cli.connection.api_client import REPLICA_TIMEOUT, ApiClient, Refus
 from rollbook_cli.connection.server_choice import SidecarHealth
 from rollbook_cli.subcommand_base import is_option_given
 from rollbook_common.api.outages import Outage, OutageReport
+from rollbook_common.api.responses import OverrideListed, Overrides
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
-
-    from rollbook_common.api.responses import OverrideListed
 
 T = TypeVar("T")
 
@@ -40,6 +39,13 @@ def get_service_key(service: ServiceCount | ServiceList | Outage | OverrideListe
 
 async def is_known_service(api: ApiClient, name: str) -> bool:
     return bool((await api.fetch_json(service_url_path(name), ServiceList)).instances)
+
+
+async def fetch_overrides(api: ApiClient, filters: dict[str, str] | None = None) -> list[OverrideListed]:
+    """Fetch the overrides in all namespaces."""
+    query = {"all_namespaces": "true", **(filters or {})}
+    found = (await api.fetch_json("/overrides", Overrides, query=query, scoped=False)).overrides
+    return sorted(found, key=lambda o: (get_service_key(o), o.key))
 
 
 async def fetch_outages(api: ApiClient, namespace: str = "") -> Outages:
@@ -117,7 +123,7 @@ async def fetch_services(api: ApiClient, scope: dict[str, str]) -> list[ServiceC
 
 
 async def fetch_lists(
-    api: ApiClient, services: Sequence[ServiceCount], query: dict[str, str]
+    api: ApiClient, services: Sequence[ServiceCount | OverrideListed], query: dict[str, str]
 ) -> list[ServiceList]:
     """Fetch the instance lists of the given services, filtering the instances by ``query``."""
     if len(services) > MAX_SINGLE_REQUESTS:
@@ -133,7 +139,7 @@ async def fetch_lists(
             return [each for each in found if (each.namespace, each.group, each.service) in wanted]
     limit = asyncio.Semaphore(MAX_PARALLEL_REQUESTS)
 
-    async def fetch(service: ServiceCount) -> ServiceList:
+    async def fetch(service: ServiceCount | OverrideListed) -> ServiceList:
         scope = {"namespace": service.namespace, "group": service.group}
         async with limit:
             path = service_url_path(service.service)

@@ -22,6 +22,7 @@ from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_i
 from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles
 from rollbook_cli.output.formats import output_option, print_result, select_fields
 from rollbook_cli.services.explain_and_events import format_override
+from rollbook_cli.services.fetching import fetch_overrides
 from rollbook_cli.services.instance_selection import (
     describe_missing_instance,
     find_present_keys,
@@ -29,9 +30,13 @@ from rollbook_cli.services.instance_selection import (
 )
 from rollbook_cli.services.metadata_and_check_options import change_metadata, metadata_option
 from rollbook_cli.services.missing_service_hints import print_hints
-from rollbook_cli.services.traffic_warnings import warn_before_offline, warn_if_still_without_traffic
+from rollbook_cli.services.traffic_warnings import (
+    warn_before_offline,
+    warn_if_still_without_traffic,
+    warn_of_remaining_overrides,
+)
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
-from rollbook_common.api.responses import ExplainedInstance, OverrideListed, Overrides, OverrideShown
+from rollbook_common.api.responses import ExplainedInstance, OverrideShown
 from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
@@ -100,6 +105,7 @@ async def enable_instance(api: ApiClient, service: str, which: str) -> None:
         await api.send_json("POST", f"{instance_url_path(service, key)}/online", type(None))
         click.echo(f"Instance {key} of service {service} is no longer marked offline")
     await warn_if_still_without_traffic(api, service, keys)
+    await warn_of_remaining_overrides(api, service, keys)
 
 
 @api_command("get")
@@ -141,13 +147,6 @@ async def print_overrides(api: ApiClient, service: str | None, output: str, *, a
         lambda: format_table(table) if found else "No overrides found",
         names=lambda: [f"{each.service} {each.key}" for each in found],
     )
-
-
-async def fetch_overrides(api: ApiClient, filters: dict[str, str] | None = None) -> list[OverrideListed]:
-    """Fetch the overrides in all namespaces."""
-    query = {"all_namespaces": "true", **(filters or {})}
-    found = (await api.fetch_json("/overrides", Overrides, query=query, scoped=False)).overrides
-    return sorted(found, key=lambda o: (o.namespace, o.group, o.service, o.key))
 
 
 @api_command("set")
@@ -243,6 +242,7 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
             f"no override found for instance {which} of service {service}. Run `rollbook override get` to "
             "find the key under which the override is stored."
         )
+    await warn_of_remaining_overrides(api, service, deleted)
 
 
 @click.group("override", cls=GroupWithGlobalOptions, commands=[get_overrides, set_override, delete_override])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shlex
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -16,9 +17,11 @@ import msgspec
 from rollbook.balance import eligible
 from rollbook.model import ServiceList
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
+from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.traffic_split import REMAINDER, divide_traffic
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.services.fetching import fetch_overrides, get_service_key
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.split_callers import (
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.traffic_split import SubsetShare
     from rollbook_cli.connection.api_client import ApiClient
+    from rollbook_common.api.responses import OverrideListed
 
 CHECK_TIMEOUT: Final = 5
 """Time limit for each check in seconds, so that a check cannot hold up an urgent change for long."""
@@ -109,6 +113,31 @@ async def warn_if_still_without_traffic(api: ApiClient, service: str, keys: Coll
                     "disabled or its pod is stopping. To enable an instance that was registered as "
                     "disabled, run `rollbook override set` with --enabled."
                 )
+
+
+async def warn_of_remaining_overrides(api: ApiClient, service: str, keys: Collection[str]) -> None:
+    """Warn about offline overrides that remain under a pod's address.
+
+    These overrides lack the pod's UID, so a request for the pod's current key does not change them.
+    """
+    ports = {(key.ip, key.port) for key in map(parse_instance_key, keys) if key.owner}
+    if not ports:
+        return
+    scope = (api.scope["namespace"], api.scope["group"], service)
+    async with _optional_check("whether the instance has other overrides"):
+        for each in await fetch_overrides(api, {"present": "false"}):
+            key = parse_instance_key(each.key)
+            is_for_port = get_service_key(each) == scope and (key.ip, key.port) in ports
+            if is_for_port and not (key.owner or each.pod) and each.override.enabled is False:
+                _warn(
+                    f"override {each.key} remains, and can take the pod offline again if you turn off "
+                    f"rollbook.io/register. To delete it, run `{format_override_command('delete', each)}`."
+                )
+
+
+def format_override_command(verb: str, override: OverrideListed, instance: str = "") -> str:
+    scope = ["--namespace", override.namespace, "--group", override.group]
+    return shlex.join(["rollbook", "override", verb, override.service, instance or override.key, *scope])
 
 
 async def _warn_of_last_instance(api: ApiClient, service: str, keys: Collection[str]) -> None:

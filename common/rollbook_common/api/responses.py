@@ -48,6 +48,9 @@ class PersistentInstances(msgspec.Struct, kw_only=True):
 class OverrideListed(msgspec.Struct, kw_only=True):
     """An override in a listing. `present` indicates whether it applies to a registered instance.
 
+    `pod` is the UID of the pod that the override is tied to, or empty if it applies only by address. Older
+    registries omit this field.
+
     Send `etag` in `If-Match` to make a write conditional.
     """
 
@@ -58,6 +61,7 @@ class OverrideListed(msgspec.Struct, kw_only=True):
     present: bool
     override: Override
     etag: str = ""
+    pod: str | None = None
 
 
 class Overrides(msgspec.Struct, kw_only=True):

@@ -59,6 +59,7 @@ async def test_healthy_registry_passes_all_checks(start):
         "identity",
         "rejected clients",
         "services",
+        "overrides",
         "sessions",
         "Nacos gRPC",
         "UDP",

@@ -22,6 +22,7 @@ from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.record_creators import get_override_author
 from rollbook_registry.naming.state.effective_overrides import is_in_effect
+from rollbook_registry.naming.state.pod_ownership import get_overridden_pod
 from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:
@@ -132,6 +133,7 @@ class OverridesApi:
                 present=present,
                 override=_present_override(override, with_author=with_author),
                 etag=compute_etag(override),
+                pod=get_overridden_pod(ref, override),
             )
             if namespace in {None, ref.namespace}
             and can_read(ref.service_key)

@@ -1,0 +1,108 @@
+"""Finds overrides that can unexpectedly start or stop applying to a pod, for ``rollbook doctor``.
+
+Changing a pod's annotations can change its instance key. An override continues to apply only if it records
+the pod's UID. Older registries apply an override only while the instance's key matches the override's key.
+The check runs in the CLI so that it can inspect an older registry before an upgrade.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import TYPE_CHECKING
+
+import click
+
+from rollbook.model.identifiers import format_url_host, parse_instance_key
+from rollbook.model.records import NACOS_OVERRIDE_REASON
+from rollbook.net.http_client import service_url_path
+from rollbook_cli.services.explain_and_events import format_override
+from rollbook_cli.services.fetching import fetch_lists, fetch_overrides, get_service_key
+from rollbook_cli.services.traffic_warnings import format_override_command
+from rollbook_common.api.nacos_clients import InstancePods
+from rollbook_common.program.tables import make_visible
+from rollbook_common.program.wording import format_count
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from rollbook_cli.connection.api_client import ApiClient
+    from rollbook_cli.diagnose.doctor_findings import ClusterFinding
+    from rollbook_common.api.responses import OverrideListed
+
+
+async def check_overrides(api: ApiClient) -> list[ClusterFinding]:
+    try:
+        overrides = await fetch_overrides(api)
+        findings = [each async for each in _find_problems(api, overrides)]
+    except click.ClickException as error:
+        return [("warning", "overrides", f"could not be checked: {error.message}", "")]
+    detail = f"checked the keys of {format_count(len(overrides), 'override')} that you can read"
+    return findings or [("ok", "overrides", detail, "")]
+
+
+async def _find_problems(api: ApiClient, overrides: list[OverrideListed]) -> AsyncIterator[ClusterFinding]:
+    by_service = {key: list(found) for key, found in itertools.groupby(overrides, get_service_key)}
+    for listed in await fetch_lists(api, [found[0] for found in by_service.values()], {}):
+        keys = {str(i.key) for i in listed.instances}
+        pod_ports = {(i.ip, i.port) for i in listed.instances if i.owner}
+        by_address = []
+        for each in by_service[get_service_key(listed)]:
+            if each.key not in keys:
+                if problem := _explain_unlisted_key(each, pod_ports):
+                    yield _make_warning(each, problem, _advise_move(each))
+            elif each.present and each.pod == "":
+                by_address.append(each)
+        scope = {"namespace": listed.namespace, "group": listed.group}
+        path = f"{service_url_path(listed.service)}/pods"
+        pods = (await api.get(path, InstancePods, scope)).pods if by_address else {}
+        for each in by_address:
+            if pod := pods.get(each.key):
+                problem = (
+                    f"is not tied to pod {pod}, so it will stop applying if you add the "
+                    "rollbook.io/register annotation to the pod"
+                )
+                yield _make_warning(each, problem, _advise_rewrite(each))
+
+
+def _explain_unlisted_key(override: OverrideListed, pod_ports: set[tuple[str, int]]) -> str:
+    key, values = parse_instance_key(override.key), override.override
+    if override.pod is None and key.owner:
+        return "matches no current instance key; even if it has no effect now, an upgrade can reactivate it"
+    # Applications routinely update their own key, even if their pod is listed under the operator's key.
+    if values.reason == NACOS_OVERRIDE_REASON and values.enabled is not False and values.weight != 0:
+        return ""
+    if override.pod and override.present:
+        return "does not use its pod's current key, so it stops applying if you roll back to an older build"
+    if not override.pod and (key.ip, key.port) in pod_ports:
+        return (
+            "is not tied to the pod that has its address, so it can start or stop applying when the pod's "
+            "annotations change"
+        )
+    return ""
+
+
+def _advise_move(override: OverrideListed) -> str:
+    key = parse_instance_key(override.key)
+    command = format_override_command("set", override, f"{format_url_host(key.ip)}:{key.port}")
+    return (
+        f"To keep these values, pass them as options to `{command}`, and then rerun `rollbook doctor`. If "
+        "the warning remains, or if you no longer need the values, run "
+        f"`{format_override_command('delete', override)}`."
+    )
+
+
+def _advise_rewrite(override: OverrideListed) -> str:
+    # If an administrator rewrote an application's own update, the application might be unable to undo it.
+    if override.override.reason == NACOS_OVERRIDE_REASON:
+        return "Repeat the instance update through the Nacos API, or recreate the pod."
+    command = format_override_command("set", override)
+    return (
+        f"To tie the override to the pod, run `{command}` with an option that repeats one of the override's "
+        "values, such as --disabled if the pod is offline."
+    )
+
+
+def _make_warning(override: OverrideListed, problem: str, advice: str) -> ClusterFinding:
+    subject = f"service {'/'.join(get_service_key(override))}"
+    detail = f"override {override.key} ({format_override(override.override)}) {problem}"
+    return "warning", make_visible(subject), make_visible(detail), make_visible(advice)

@@ -1,0 +1,145 @@
+"""The CLI reports overrides that can start or stop applying to a pod, and its advice resolves them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shlex
+import time
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from tests.support.registry.servers import until
+
+from rollbook.model import Entry, EntryRef
+from rollbook.model.records import NACOS_OVERRIDE_REASON, Override
+from rollbook_cli.commands import main
+from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod_report
+from rollbook_registry.naming.model.record_kinds import OverrideChange
+
+pytestmark = pytest.mark.slow
+
+PORT = {"namespace": "shop", "group": "eu", "service": "orders", "ip": "127.0.0.1", "port": 80}
+SCOPE = ("--namespace", "shop", "--group", "eu")
+
+
+class Pod:
+    """A Nacos pod whose application has registered one port."""
+
+    def __init__(self, registry, operator):
+        self.registry, self.operator = registry, operator
+
+    def list_instances(self):
+        service = self.registry.catalog.get_service(EntryRef(**PORT).service_key)
+        return list(service.instances.values()) if service else []
+
+    async def add_register_annotation(self, **key):
+        self.operator.put(Entry(**PORT | key, owner="uid", ready=True))
+        await until(lambda: [each.owner for each in self.list_instances()] == ["uid"])
+
+    async def store_old_override(self, reason="leak", **key):
+        override = Override(enabled=False, reason=reason, at=time.time())
+        change = OverrideChange(EntryRef(**PORT | key), override)
+        await self.registry.server.record_service.write_records(change)
+
+    async def run(self, *arguments, text=None):
+        return await asyncio.to_thread(
+            CliRunner().invoke, main, ["--at", self.registry.url, *arguments], text
+        )
+
+    async def diagnose(self):
+        port = str(self.registry.server.session_port)
+        findings = json.loads((await self.run("doctor", "--session-port", port, "-o", "json")).stdout)
+        (finding,) = (each for each in findings if "override" in each["detail"])
+        return finding
+
+    async def follow(self, advice, *options, position=-1):
+        result = await self.run(*shlex.split(re.findall(r"`rollbook (.*?)`", advice)[position]), *options)
+        assert result.exit_code == 0, result.output
+
+
+@pytest.fixture
+async def pod(start):
+    registry = await start()
+    pod = Pod(registry, await registry.client(kind="operator", epoch=1))
+    for ip in (PORT["ip"], "::1"):
+        report = make_pod_report("uid", ip, ReportedState.READY)
+        pod.operator.put(msgspec.structs.replace(report, instance_id="orders-1"))
+    (await registry.client()).put(Entry(**PORT))
+    await until(lambda: pod.list_instances() and len(registry.catalog.groups.nacos_pods.by_address) == 2)
+    return pod
+
+
+@pytest.mark.parametrize("is_registered", [True, False])
+@pytest.mark.parametrize("action", ["upgrade", "roll back"])
+async def test_doctor_reports_an_override_under_an_earlier_key(pod, monkeypatch, action, is_registered):
+    if action == "upgrade":
+        monkeypatch.setattr(
+            "rollbook_registry.api.http.records.overrides.get_overridden_pod", lambda *_: None
+        )
+    if is_registered:
+        await pod.add_register_annotation()
+    for is_wanted in (False, True):
+        await pod.store_old_override(cluster="east", owner="uid")
+        finding = await pod.diagnose()
+        assert (finding["level"], action in finding["detail"]) == ("warning", True)
+        if is_wanted:
+            await pod.follow(finding["advice"], "--disabled", position=0)
+        else:
+            await pod.follow(finding["advice"])
+        assert (await pod.diagnose())["level"] == "ok"
+        assert [each.enabled for each in pod.list_instances()] == [not is_wanted]
+
+
+async def test_advice_ties_an_old_override_to_its_pod(pod):
+    await pod.store_old_override()
+    finding = await pod.diagnose()
+    assert "not tied to pod orders-1" in finding["detail"]
+    await pod.follow(finding["advice"], "--disabled")
+    assert (await pod.diagnose())["level"] == "ok"
+    await pod.add_register_annotation()
+    assert [each.enabled for each in pod.list_instances()] == [False]
+    assert "leak" in (await pod.run("override", "get")).stdout
+
+
+async def test_doctor_advises_repeating_a_nacos_update_through_the_nacos_api(pod):
+    await pod.store_old_override(NACOS_OVERRIDE_REASON)
+    assert "through the Nacos API" in (await pod.diagnose())["advice"]
+
+
+@pytest.mark.parametrize("command", [("online",), ("override", "delete")])
+async def test_online_and_delete_warn_of_a_remaining_override_without_a_pod_uid(pod, command):
+    await pod.store_old_override()
+    await pod.add_register_annotation()
+    assert "not tied to the pod" in (await pod.diagnose())["detail"]
+    await pod.run("offline", "orders", "uid", *SCOPE)
+    await pod.follow((await pod.run(*command, "orders", "uid", *SCOPE)).stderr)
+    assert not pod.registry.catalog.durable_records.overrides
+    assert not (await pod.run("online", "orders", "uid", *SCOPE)).stderr
+
+
+async def test_doctor_reports_a_nacos_update_of_a_registered_pod_only_if_it_stops_traffic(pod):
+    await pod.add_register_annotation()
+    path = "/services/orders/instances/127.0.0.1:80/override?namespace=shop&group=eu"
+    for weight, level in ((2, "ok"), (0, "warning")):
+        await pod.registry.request("PUT", path, json={"weight": weight, "reason": NACOS_OVERRIDE_REASON})
+        assert (pod.list_instances()[0].weight, (await pod.diagnose())["level"]) == (weight, level)
+
+
+async def test_doctor_accepts_the_overrides_of_virtual_machines_and_absent_instances(pod):
+    (await pod.registry.client()).put(Entry(**PORT | {"ip": "127.0.0.8"}))
+    await until(lambda: len(pod.list_instances()) == 2)
+    for key in ({"ip": "127.0.0.8"}, {"ip": "127.0.0.9"}, {"owner": "other"}, {"service": "absent"}):
+        await pod.store_old_override(**key)
+    finding = await pod.diagnose()
+    assert (finding["level"], "4 overrides" in finding["detail"]) == ("ok", True)
+
+
+async def test_apply_reports_a_competing_override_at_the_other_address_of_a_dual_stack_pod(pod):
+    await pod.store_old_override(ip="::1", owner="uid")
+    spec = {"namespace": "shop", "group": "eu", "service": "orders", "instance": "127.0.0.1:80", "weight": 2}
+    manifest = {"apiVersion": "rollbook.io/v1alpha1", "kind": "InstanceOverride", "metadata": {"name": "a"}}
+    result = await pod.run("apply", "-f", "-", text=json.dumps(manifest | {"spec": spec}))
+    assert "also has an override under [::1]:80" in result.stderr
