@@ -44,12 +44,13 @@ async def _find_problems(api: ApiClient, overrides: list[OverrideListed]) -> Asy
     by_service = {key: list(found) for key, found in itertools.groupby(overrides, get_service_key)}
     for listed in await fetch_lists(api, [found[0] for found in by_service.values()], {}):
         keys = {str(i.key) for i in listed.instances}
+        ports = {(i.ip, i.port) for i in listed.instances}
         pod_ports = {(i.ip, i.port) for i in listed.instances if i.owner}
         by_address = []
         for each in by_service[get_service_key(listed)]:
             if each.key not in keys:
                 if problem := _explain_unlisted_key(each, pod_ports):
-                    yield _make_warning(each, problem, _advise_move(each))
+                    yield _make_warning(each, problem, _advise_move(each, ports))
             elif each.present and each.pod == "":
                 by_address.append(each)
         scope = {"namespace": listed.namespace, "group": listed.group}
@@ -81,13 +82,15 @@ def _explain_unlisted_key(override: OverrideListed, pod_ports: set[tuple[str, in
     return ""
 
 
-def _advise_move(override: OverrideListed) -> str:
-    key = parse_instance_key(override.key)
+def _advise_move(override: OverrideListed, listed_ports: set[tuple[str, int]]) -> str:
+    key, delete = parse_instance_key(override.key), format_override_command("delete", override)
+    if (key.ip, key.port) not in listed_ports and not override.pod:
+        return f"To keep these values for the pod, ignore this warning. Otherwise, run `{delete}`."
     command = format_override_command("set", override, f"{format_url_host(key.ip)}:{key.port}")
     return (
         f"To keep these values, pass them as options to `{command}`, and then rerun `rollbook doctor`. If "
-        "the warning remains, or if you no longer need the values, run "
-        f"`{format_override_command('delete', override)}`."
+        f"the warning remains after that command has succeeded, or if you no longer need the values, run "
+        f"`{delete}`."
     )
 
 
@@ -104,5 +107,6 @@ def _advise_rewrite(override: OverrideListed) -> str:
 
 def _make_warning(override: OverrideListed, problem: str, advice: str) -> ClusterFinding:
     subject = f"service {'/'.join(get_service_key(override))}"
-    detail = f"override {override.key} ({format_override(override.override)}) {problem}"
+    reason = override.override.reason and f"; reason: {override.override.reason}"
+    detail = f"override {override.key} ({format_override(override.override)}{reason}) {problem}"
     return "warning", make_visible(subject), make_visible(detail), make_visible(advice)

@@ -116,22 +116,26 @@ async def warn_if_still_without_traffic(api: ApiClient, service: str, keys: Coll
 
 
 async def warn_of_remaining_overrides(api: ApiClient, service: str, keys: Collection[str]) -> None:
-    """Warn about offline overrides that remain under a pod's address.
+    """Warn about offline overrides that remain under the earlier keys of a pod's port.
 
-    These overrides lack the pod's UID, so a request for the pod's current key does not change them.
+    A request for the current key does not change such an override if it lacks the pod's UID, or if the
+    registry is too old to follow a change of key.
     """
-    ports = {(key.ip, key.port) for key in map(parse_instance_key, keys) if key.owner}
-    if not ports:
-        return
+    ports = {(key.ip, key.port) for key in map(parse_instance_key, keys)}
     scope = (api.scope["namespace"], api.scope["group"], service)
     async with _optional_check("whether the instance has other overrides"):
-        for each in await fetch_overrides(api, {"present": "false"}):
+        listed = (await api.fetch_json(service_url_path(service), ServiceList)).instances
+        current = {str(i.key) for i in listed}
+        owners = {(i.ip, i.port): i.owner for i in listed if (i.ip, i.port) in ports}
+        for each in await fetch_overrides(api):
+            if get_service_key(each) != scope or each.pod or each.key in current:
+                continue
             key = parse_instance_key(each.key)
-            is_for_port = get_service_key(each) == scope and (key.ip, key.port) in ports
-            if is_for_port and not (key.owner or each.pod) and each.override.enabled is False:
+            owner = owners.get((key.ip, key.port))
+            if owner is not None and (owner or key.owner) and each.override.enabled is False:
                 _warn(
-                    f"override {each.key} remains, and can take the pod offline again if you turn off "
-                    f"rollbook.io/register. To delete it, run `{format_override_command('delete', each)}`."
+                    f"override {each.key} remains, and can take the pod offline after an upgrade or a change "
+                    f"to its annotations. To delete it, run `{format_override_command('delete', each)}`."
                 )
 
 

@@ -60,6 +60,11 @@ class Pod:
         assert result.exit_code == 0, result.output
 
 
+def omit_pod_field(monkeypatch):
+    """Make the override list look like that of an older registry."""
+    monkeypatch.setattr("rollbook_registry.api.http.records.overrides.get_overridden_pod", lambda *_: None)
+
+
 @pytest.fixture
 async def pod(start):
     registry = await start()
@@ -76,9 +81,7 @@ async def pod(start):
 @pytest.mark.parametrize("action", ["upgrade", "roll back"])
 async def test_doctor_reports_an_override_under_an_earlier_key(pod, monkeypatch, action, is_registered):
     if action == "upgrade":
-        monkeypatch.setattr(
-            "rollbook_registry.api.http.records.overrides.get_overridden_pod", lambda *_: None
-        )
+        omit_pod_field(monkeypatch)
     if is_registered:
         await pod.add_register_annotation()
     for is_wanted in (False, True):
@@ -91,6 +94,22 @@ async def test_doctor_reports_an_override_under_an_earlier_key(pod, monkeypatch,
             await pod.follow(finding["advice"])
         assert (await pod.diagnose())["level"] == "ok"
         assert [each.enabled for each in pod.list_instances()] == [not is_wanted]
+
+
+async def test_doctor_allows_keeping_the_override_of_a_deregistered_pod(pod, monkeypatch):
+    omit_pod_field(monkeypatch)
+    await pod.store_old_override(ip="127.0.0.9", owner="other")
+    finding = await pod.diagnose()
+    assert "reason: leak" in finding["detail"]
+    assert "ignore this warning" in finding["advice"]
+
+
+async def test_online_warns_if_an_older_registry_keeps_the_override_of_an_earlier_key(pod, monkeypatch):
+    omit_pod_field(monkeypatch)
+    monkeypatch.setattr("rollbook_registry.discovery.override_access.find_counterparts", lambda *_, **__: {})
+    await pod.add_register_annotation()
+    await pod.store_old_override(cluster="east", owner="uid")
+    assert "127.0.0.1:80:east:uid remains" in (await pod.run("online", "orders", "uid", *SCOPE)).stderr
 
 
 async def test_advice_ties_an_old_override_to_its_pod(pod):
