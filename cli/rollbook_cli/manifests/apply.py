@@ -13,7 +13,7 @@ from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.namespace_titles import reject_titles
 from rollbook_cli.manifests.changes import Change, plan_changes, validate_changes, write_changes
 from rollbook_cli.manifests.file_loading import read_manifests
-from rollbook_cli.manifests.override_warnings import warn_of_ineffective_overrides
+from rollbook_cli.manifests.override_effects import check_override_effects
 from rollbook_cli.manifests.prune import check_prune_options, prune_records, skip_foreign_records
 from rollbook_cli.manifests.prune_inventory import PruneSet
 from rollbook_cli.manifests.schema import (
@@ -26,6 +26,7 @@ from rollbook_cli.manifests.schema import (
     make_spec,
     record_id,
 )
+from rollbook_cli.output import exit_codes
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.services.traffic_warnings import warn_of_temporary_records
 from rollbook_cli.subcommand_base import api_command
@@ -71,6 +72,8 @@ async def apply_manifests(
 
     All records are validated first. If the registry rejects any of them, the command exits with 1 without
     making changes. If the command is interrupted, run it again to apply the remaining changes.
+
+    The command also exits with 1 if it has stored an override, but another override takes precedence.
     """
     if not files:
         raise click.UsageError("no manifests specified; pass a file or directory with -f PATH")
@@ -93,6 +96,8 @@ async def apply_manifests(
         await warn_of_temporary_records(api, "each traffic split and override")
     if dry_run:
         click.echo(_summarize(len(wanted), len(writes) + len(deletions), "would change"))
+        if not (writes or deletions or await check_override_effects(api, wanted.values())):
+            raise click.exceptions.Exit(exit_codes.FAILURE)
         return
     if prune_set is not None:
         # A record that was up to date may have been pruned by its previous set before this set claimed it.
@@ -101,9 +106,10 @@ async def apply_manifests(
     await write_changes(api, writes, later=deletions)
     deleted = await prune_records(api, prune_set, deletions) if prune_set is not None else 0
     click.echo(_summarize(len(wanted), len(writes) + deleted, "changed"))
-    await warn_of_ineffective_overrides(api, wanted.values())
     configs = [change.new for change in writes if isinstance(change.new, Configuration)]
     await warn_of_all_kept_clients(api, {ConfigKey(c.namespace, c.group, c.data_id) for c in configs})
+    if not await check_override_effects(api, wanted.values()):
+        raise click.exceptions.Exit(exit_codes.FAILURE)
 
 
 def _holds_back_traffic(record: Record | None) -> bool:
@@ -132,7 +138,8 @@ def _summarize(total: int, changed: int, verb: str) -> str:
 
 async def print_differences(api: ApiClient, files: Sequence[str]) -> bool:
     """Print a diff between the registry and the manifests, and return whether they differ."""
-    changes = await plan_changes(api, read_manifests(files, **api.scope).records, frozenset())
+    wanted = read_manifests(files, **api.scope).records
+    changes = await plan_changes(api, wanted, frozenset())
     for change in changes:
         old, new = (
             b"" if record is None else format_yaml(make_spec(record)).encode()
@@ -140,4 +147,4 @@ async def print_differences(api: ApiClient, files: Sequence[str]) -> bool:
         )
         name = change.identity
         click.echo(format_text_diff(old, new, old_name=f"{name} in the registry", new_name=name), nl=False)
-    return bool(changes)
+    return bool(changes) or not await check_override_effects(api, wanted.values())

@@ -30,13 +30,13 @@ from rollbook_registry.naming.reports.record_creators import (
     has_administrator_values,
     override_creator_role,
 )
-from rollbook_registry.naming.state.effective_overrides import find_counterparts_to_delete
+from rollbook_registry.naming.state.effective_overrides import find_counterparts, find_counterparts_to_delete
 from rollbook_registry.naming.state.pod_ownership import (
     NO_POD,
     can_belong_to,
     find_current_pod,
 )
-from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
+from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition, compute_etag
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,6 +47,10 @@ if TYPE_CHECKING:
 
 MAX_CLIENT_OVERRIDES: Final = 10_000
 """Limit on the overrides created through the native API. It applies separately to users and to pods."""
+
+
+class _CombinedEtags(msgspec.Struct):
+    etags: list[str]
 
 
 class OverrideWriter:
@@ -141,10 +145,8 @@ class OverrideWriter:
             nonlocal change, replaced
             access = self._find_access(ref, stored.override)
             stamped = self._authorize_and_stamp(ref, access, update(access.current or Override()))
-            self._check_precondition(ref, stored.override, precondition)
-            # An ETag covers only one record, so the client may not have seen the overrides under other keys.
-            edits_own_record = precondition.if_match is not None and stored.override is not None
-            replaced = {} if precondition.must_be_new or edits_own_record else access.counterparts
+            covers_all_keys = self._check_precondition(ref, stored.override, precondition)
+            replaced = access.counterparts if covers_all_keys else {}
             change = OverrideChange(ref, stamped)
             return change
 
@@ -161,10 +163,22 @@ class OverrideWriter:
             # Keep an override that has changed, so that concurrent writes cannot delete each other's results.
             await self.delete_override_if(other, condition=override.__eq__)
 
-    def _check_precondition(self, ref: EntryRef, stored: Override | None, precondition: Precondition) -> None:
-        # If the key has no override, the ETag may belong to a counterpart's override.
-        is_shared = stored is None and precondition.if_match is not None
-        precondition.check(self._catalog.find_override(ref) if is_shared else stored)
+    def find_etag_source(self, ref: EntryRef, stored: Override | None) -> msgspec.Struct | None:
+        """Return the value to hash for an ETag that also covers the overrides under the port's other keys."""
+        if stored is None:
+            return self._catalog.find_override(ref)
+        others = find_counterparts(self._catalog.groups, self._records, ref).values()
+        return _CombinedEtags(sorted(map(compute_etag, (stored, *others)))) if others else stored
+
+    def _check_precondition(self, ref: EntryRef, stored: Override | None, precondition: Precondition) -> bool:
+        """Raise 412 if the precondition fails. Return whether a write can replace other keys' overrides."""
+        if precondition.if_match is None:
+            precondition.check(stored)
+            return not precondition.must_be_new
+        # An ETag from the override list covers only one record, so the client may not have seen the others.
+        combined = self.find_etag_source(ref, stored)
+        precondition.check(stored if precondition.matches(stored) else combined)
+        return precondition.matches(combined)
 
     def _authorize_and_stamp(self, ref: EntryRef, access: OverrideAccess, wanted: Override) -> Override:
         before = access.current or Override()
@@ -226,13 +240,15 @@ class OverrideWriter:
         Return ``False`` if there is nothing to delete.
         """
         access = await self._fetch_access(ref)
-        is_stored = ref in self._records.overrides
+        stored = self._records.overrides.get(ref)
+        is_stored = stored is not None
         if not (is_stored or find_counterparts_to_delete(self._catalog.groups, self._records, ref)):
             return False
         self._authorize(ref, access)
-        if not is_stored and precondition.if_match is not None:
-            self._check_precondition(ref, None, precondition)
-            precondition = Precondition(must_be_new=True)  # detects a concurrent write to this key
+        if precondition.if_match is not None and not precondition.matches(stored):
+            self._check_precondition(ref, stored, precondition)
+            # The store checks only this key, to detect a concurrent write.
+            precondition = Precondition(compute_etag(stored)) if stored else Precondition(must_be_new=True)
         await replace_record(self._record_service, OverrideChange(ref, None), precondition)
         if not is_stored:
             await self._delete_counterparts(access.counterparts)

@@ -45,21 +45,26 @@ class Precondition(NamedTuple):
     def from_headers(cls, headers: Mapping[str, str]) -> Precondition:
         return cls(headers.get(IF_MATCH), headers.get(IF_NONE_MATCH) == "*")
 
+    def matches(self, record: msgspec.Struct | None) -> bool:
+        """Return whether ``If-Match`` is present and accepts a record."""
+        if self.if_match is None or record is None:
+            return False
+        # Proxies that compress responses add the prefix W/.
+        expected = {etag.strip().removeprefix("W/") for etag in self.if_match.split(",")}
+        return not expected.isdisjoint({"*", compute_etag(record)})
+
     def check(self, current: msgspec.Struct | None, noun: str = gettext_noop("record")) -> None:
         """Raise 412 ``precondition_failed`` unless the current record satisfies the precondition."""
-        if self.if_match is not None:
+        if self.if_match is not None and not self.matches(current):
             found = "" if current is None else compute_etag(current)
-            # Proxies that compress responses add the prefix W/.
-            expected = {etag.strip().removeprefix("W/") for etag in self.if_match.split(",")}
-            if not found or expected.isdisjoint({"*", found}):
-                raise Problem(
-                    "precondition_failed",
-                    Phrase("the %(noun)s has changed since it was read", noun=Phrase(noun))
-                    if found
-                    else Phrase("the %(noun)s does not exist", noun=Phrase(noun)),
-                    field=IF_MATCH,
-                    accepted=found or f"omitted, to create the {noun}",
-                )
+            raise Problem(
+                "precondition_failed",
+                Phrase("the %(noun)s has changed since it was read", noun=Phrase(noun))
+                if found
+                else Phrase("the %(noun)s does not exist", noun=Phrase(noun)),
+                field=IF_MATCH,
+                accepted=found or f"omitted, to create the {noun}",
+            )
         if self.must_be_new and current is not None:
             raise Problem(
                 "precondition_failed",

@@ -125,14 +125,39 @@ async def test_deleting_an_earlier_key_keeps_the_override_of_the_current_key(reg
     assert [ref.cluster for ref in registry.catalog.durable_records.overrides] == ["west"]
 
 
-async def test_applying_a_weight_keeps_the_offline_override_under_another_key(etcd, registry, run):
+@pytest.mark.parametrize("command", [["online"], ["override", "set", "--enabled"]])
+async def test_applying_a_weight_keeps_the_offline_override_under_another_key(etcd, registry, run, command):
     take_offline_elsewhere(etcd)
     for weight in (8, 9):
         assert EARLIER.key in await run("apply", "-f", "-", text=make_manifest("west:pod", weight=weight))
         assert describe(registry) == (False, weight)
-    assert "rollbook online" in await run("override", "set", "orders", "pod", "--enabled", status=1)
-    await run("online", "orders", "pod")
+    await run(*command, "orders", "pod")
     assert describe(registry) == (True, 9)
+
+
+@pytest.mark.parametrize(("method", "body"), [("PUT", {"enabled": True}), ("DELETE", None)])
+async def test_etag_of_an_instance_covers_the_overrides_under_all_of_its_keys(registry, run, method, body):
+    path, etags = f"{INSTANCE}/override", []
+    await run("apply", "-f", "-", text=make_manifest("west:pod", enabled=False))
+    for reason in ("leak", "crash"):
+        await run("apply", "-f", "-", text=make_manifest("east:pod", enabled=False, reason=reason))
+        etags.append((await registry.request("GET", path))[2]["ETag"])
+    statuses = [(await registry.request(method, path, json=body, headers={"If-Match": e}))[0] for e in etags]
+    assert statuses == [412, 200 if body else 204]
+    assert [ref.cluster for ref in registry.catalog.durable_records.overrides] == ["west" if body else "east"]
+    assert describe(registry)[0] == bool(body)
+
+
+@pytest.mark.parametrize("values", [{"weight": 0}, {"enabled": True}, {"metadata": {"a": "b"}}])
+async def test_apply_and_diff_fail_while_another_override_takes_precedence(run, values):
+    await run("offline", "orders", "pod")
+    text = make_manifest("east:pod", **values)
+    for status in (1, 0):
+        for command in (["apply"], ["apply", "--dry-run"], ["diff"]):
+            output = await run(*command, "-f", "-", text=text, status=status)
+            assert ("does not take effect" in output) == bool(status)
+        if status:
+            await run("override", "delete", "orders", "127.0.0.7:80:west:pod")
 
 
 async def test_overrides_under_several_keys_are_applied_and_deleted_together(etcd, registry, run):
@@ -140,7 +165,7 @@ async def test_overrides_under_several_keys_are_applied_and_deleted_together(etc
         text = "\n---\n".join(make_manifest(key, weight=weight) for key in ("east:pod", "west:pod"))
         assert (await run("apply", "-f", "-", text=f"---\n{text}")).count("may not take effect") == 2
         assert describe(registry) == (True, weight)
-    await run("apply", "-f", "-", text=make_manifest("north:pod", weight=5))
+    await run("apply", "-f", "-", text=make_manifest("north:pod", weight=5), status=1)
     await run("override", "delete", "orders", "pod")
     assert (describe(registry), list_stored_overrides(etcd)) == ((True, 1), [])
 
@@ -173,7 +198,7 @@ async def test_pruning_leaves_exactly_the_overrides_in_the_manifests(registry, r
             name: rng.random() < 0.5 for name in rng.sample(["east", "west", "north"], rng.randint(1, 3))
         }
         text = "".join(f"---\n{make_manifest(f'{name}:pod', enabled=on)}\n" for name, on in wanted.items())
-        await run("apply", "-f", "-", "--prune", "a", text=text)
+        await run("apply", "-f", "-", "--prune", "a", text=text, status=int(len(set(wanted.values())) > 1))
         stored = registry.catalog.durable_records.overrides
         assert {ref.cluster: override.enabled for ref, override in stored.items()} == wanted
         assert describe(registry)[0] == all(wanted.values())

@@ -168,8 +168,8 @@ class OverridesApi:
         an existing record is never replaced.
 
         A pod's port can have overrides under several keys, and it stays offline while any of them disables
-        it. `If-None-Match: *` checks only this key and keeps the other overrides. `If-Match` also keeps them,
-        unless this key has no override of its own.
+        it. This request replaces all of them, unless you send `If-None-Match: *` or an ETag from
+        `GET /overrides`. In those cases, it checks and changes only the override under this key.
         """
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_service(request, "override an instance", ref.service_key, ref.owner)
@@ -230,15 +230,15 @@ class OverridesApi:
 
     def _make_override_response(self, ref: EntryRef, *, with_author: bool = True) -> web.Response:
         effective = self._registry.catalog.find_override(ref)
-        stored = self._records.overrides.get(ref, effective)
-        if stored is None:
+        source = self._override_writer.find_etag_source(ref, self._records.overrides.get(ref))
+        if source is None:
             raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
         # Omit values that do not apply to the current pod. Otherwise, a client that edits the override would
         # apply them to that pod.
         shown = _present_override(effective or Override(), with_author=with_author)
         return make_json_response(
             OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref)),
-            headers={"ETag": compute_etag(stored)},
+            headers={"ETag": compute_etag(source)},
         )
 
 
