@@ -117,7 +117,8 @@ async def compare_with_kubernetes(
     files with the registry's records instead.
 
     Exits with 0 if there are no differences, 1 if there are differences, and 2 if Kubernetes, the registry or
-    a file cannot be read.
+    a file cannot be read. With -f, it also exits with 1 if another override takes precedence over an override
+    in the manifests.
     """
     try:
         if files:

@@ -1,8 +1,9 @@
 """Finds overrides that can unexpectedly start or stop applying to a pod, for ``rollbook doctor``.
 
-Changing a pod's annotations can change its instance key. An override continues to apply only if it records
-the pod's UID. Older registries apply an override only while the instance's key matches the override's key.
-The check runs in the CLI so that it can inspect an older registry before an upgrade.
+Changing a pod's annotations can change its instance key. After the key changes, an override continues to
+apply only if it records the pod's UID. Older registries apply an override only while the instance's key
+matches the override's key. The check runs in the CLI so that it can inspect an older registry before an
+upgrade.
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rollbook.model.identifiers import format_url_host, parse_instance_key
+from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.fetching import fetch_lists, fetch_overrides, get_service_key
+from rollbook_cli.services.instance_selection import find_current_keys
 from rollbook_cli.services.traffic_warnings import format_override_command
 from rollbook_common.api.nacos_clients import InstancePods
 from rollbook_common.program.tables import make_visible
@@ -36,25 +38,27 @@ async def check_overrides(api: ApiClient) -> list[ClusterFinding]:
         findings = [each async for each in _find_problems(api, overrides)]
     except click.ClickException as error:
         return [("warning", "overrides", f"could not be checked: {error.message}", "")]
-    detail = f"checked the keys of {format_count(len(overrides), 'override')} that you can read"
+    detail = f"checked {format_count(len(overrides), 'override')} in the services that you can read"
     return findings or [("ok", "overrides", detail, "")]
 
 
 async def _find_problems(api: ApiClient, overrides: list[OverrideListed]) -> AsyncIterator[ClusterFinding]:
     by_service = {key: list(found) for key, found in itertools.groupby(overrides, get_service_key)}
-    for listed in await fetch_lists(api, [found[0] for found in by_service.values()], {}):
-        keys = {str(i.key) for i in listed.instances}
-        ports = {(i.ip, i.port) for i in listed.instances}
-        pod_ports = {(i.ip, i.port) for i in listed.instances if i.owner}
+    lists = await fetch_lists(api, [found[0] for found in by_service.values()], {})
+    instances_by_service = {get_service_key(each): each.instances for each in lists}
+    for (namespace, group, service), found in by_service.items():
+        instances = instances_by_service.get((namespace, group, service), ())
+        keys = {str(i.key) for i in instances}
         by_address = []
-        for each in by_service[get_service_key(listed)]:
+        for each in found:
             if each.key not in keys:
-                if problem := _explain_unlisted_key(each, pod_ports):
-                    yield _make_warning(each, problem, _advise_move(each, ports))
+                current = find_current_keys(each, instances)
+                if problem := _explain_unlisted_key(each, current):
+                    yield _make_warning(each, problem, _advise_move(each, current))
             elif each.present and each.pod == "":
                 by_address.append(each)
-        scope = {"namespace": listed.namespace, "group": listed.group}
-        path = f"{service_url_path(listed.service)}/pods"
+        scope = {"namespace": namespace, "group": group}
+        path = f"{service_url_path(service)}/pods"
         pods = (await api.get(path, InstancePods, scope)).pods if by_address else {}
         for each in by_address:
             if pod := pods.get(each.key):
@@ -65,32 +69,33 @@ async def _find_problems(api: ApiClient, overrides: list[OverrideListed]) -> Asy
                 yield _make_warning(each, problem, _advise_rewrite(each))
 
 
-def _explain_unlisted_key(override: OverrideListed, pod_ports: set[tuple[str, int]]) -> str:
+def _explain_unlisted_key(override: OverrideListed, current_keys: list[str]) -> str:
     key, values = parse_instance_key(override.key), override.override
     if override.pod is None and key.owner:
         return "matches no current instance key; even if it has no effect now, an upgrade can reactivate it"
-    # Applications routinely update their own key, even if their pod is listed under the operator's key.
+    # Nacos updates are stored under the application's key, even if the pod is listed under the operator's
+    # key. This is normal, so report only the updates that stop traffic.
     if values.reason == NACOS_OVERRIDE_REASON and values.enabled is not False and values.weight != 0:
         return ""
     if override.pod and override.present:
-        return "does not use its pod's current key, so it stops applying if you roll back to an older build"
-    if not override.pod and (key.ip, key.port) in pod_ports:
+        return "does not use its pod's current key, so it can stop applying if you roll back the registry"
+    if not override.pod and current_keys:
         return (
-            "is not tied to the pod that has its address, so it can start or stop applying when the pod's "
+            "is not tied to the pod at this address, so it can start or stop applying when the pod's "
             "annotations change"
         )
     return ""
 
 
-def _advise_move(override: OverrideListed, listed_ports: set[tuple[str, int]]) -> str:
-    key, delete = parse_instance_key(override.key), format_override_command("delete", override)
-    if (key.ip, key.port) not in listed_ports and not override.pod:
+def _advise_move(override: OverrideListed, current_keys: list[str]) -> str:
+    delete = format_override_command("delete", override)
+    if not current_keys and not override.pod:
         return f"To keep these values for the pod, ignore this warning. Otherwise, run `{delete}`."
-    command = format_override_command("set", override, f"{format_url_host(key.ip)}:{key.port}")
+    # The key is unknown if the application of a dual-stack pod has registered the pod's other address.
+    command = format_override_command("set", override, current_keys[0] if current_keys else "CURRENT_KEY")
     return (
         f"To keep these values, pass them as options to `{command}`, and then rerun `rollbook doctor`. If "
-        f"the warning remains after that command has succeeded, or if you no longer need the values, run "
-        f"`{delete}`."
+        f"you have set the values and the warning remains, or if you no longer need them, run `{delete}`."
     )
 
 

@@ -1,7 +1,7 @@
 """Checks whether the overrides in manifests take effect once they are stored.
 
 An override that matches no instance causes only a warning, because a manifest can be applied before its
-instance registers. An override whose values lose to another override is an error.
+instance registers. It is an error if another override prevents any of its values from taking effect.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from rollbook.net.http_client import instance_url_path
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.manifests.schema import InstanceOverride, Record, record_id
 from rollbook_cli.services.fetching import fetch_lists, fetch_overrides, get_service_key
+from rollbook_cli.services.instance_selection import find_current_keys
 from rollbook_cli.services.overrides import KEY_ADVICE
 from rollbook_common.api.responses import OverrideListed, OverrideShown
 
@@ -49,11 +50,11 @@ async def check_override_effects(api: ApiClient, records: Iterable[Record]) -> b
             click.echo(f"Warning: {name} {problem}", err=True)
         # Instances without a pod UID are independent of each other, even if they have the same port.
         elif len(keys) > 1 and any(parse_instance_key(key).owner for key in keys):
-            is_overruled = await _is_overruled(api, each, keys)
+            is_overruled = await _is_overruled(api, each)
             has_passed &= not is_overruled
             start = f"Error: {name} does not" if is_overruled else f"Warning: {name} may not"
             click.echo(
-                f"{start} take effect, because the same instance also has an override under "
+                f"{start} take full effect, because the same instance also has an override under "
                 f"{', '.join(sorted(keys - {each.key}))}; remove each unwanted override with "
                 "`rollbook override delete SERVICE KEY`",
                 err=True,
@@ -67,11 +68,10 @@ def _get_ports(override: OverrideListed) -> list[tuple[object, ...]]:
     return [(get_service_key(override), host, key.port) for host in (key.ip, override.pod) if host]
 
 
-async def _is_overruled(api: ApiClient, override: OverrideListed, keys: set[str]) -> bool:
-    """Return whether the override that is in effect for the instance lacks a value of ``override``."""
-    ports = {(key.ip, key.port) for key in map(parse_instance_key, keys)}
+async def _is_overruled(api: ApiClient, override: OverrideListed) -> bool:
+    """Return whether any value that ``override`` sets differs from the value in effect."""
     (listed,) = await fetch_lists(api, [override], {})
-    current = [str(i.key) for i in listed.instances if (i.ip, i.port) in ports]
+    current = find_current_keys(override, listed.instances)
     key = override.key if override.key in current or not current else current[0]
     path = f"{instance_url_path(override.service, key)}/override"
     try:

@@ -21,7 +21,10 @@ from rollbook_cli.services.missing_service_hints import add_hints
 from rollbook_common.api.nacos_clients import InstancePods
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from rollbook_cli.connection.api_client import ApiClient
+    from rollbook_common.api.responses import OverrideListed
 
 
 def _require_instance_argument(_: click.Context, __: click.Parameter, which: str) -> str:
@@ -49,6 +52,22 @@ def is_named_instance(which: str, instance: Instance) -> bool:
         # An instance ID ends with the pod name, unless the publisher chose a custom ID.
         or instance.instance_id.rpartition(":")[2] == which
     )
+
+
+def find_current_keys(override: OverrideListed, instances: Iterable[Instance]) -> list[str]:
+    """Return the keys under which an overridden port is now listed, if it belongs to a pod.
+
+    The function compares pod UIDs if it knows both, and addresses otherwise.
+    """
+    key = parse_instance_key(override.key)
+    pod = key.owner or override.pod
+    return [
+        str(i.key)
+        for i in instances
+        if i.port == key.port
+        and (key.owner or i.owner)
+        and (i.owner == pod if i.owner and pod else i.ip == key.ip)
+    ]
 
 
 async def find_present_keys(api: ApiClient, service: str, which: str) -> list[str]:

@@ -17,11 +17,11 @@ import msgspec
 from rollbook.balance import eligible
 from rollbook.model import ServiceList
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
-from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.traffic_split import REMAINDER, divide_traffic
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.services.fetching import fetch_overrides, get_service_key
+from rollbook_cli.services.instance_selection import find_current_keys
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.split_callers import (
@@ -118,24 +118,22 @@ async def warn_if_still_without_traffic(api: ApiClient, service: str, keys: Coll
 async def warn_of_remaining_overrides(api: ApiClient, service: str, keys: Collection[str]) -> None:
     """Warn about offline overrides that remain under the earlier keys of a pod's port.
 
-    A request for the current key does not change such an override if it lacks the pod's UID, or if the
-    registry is too old to follow a change of key.
+    Such an override survives a request for the current key if the override lacks the pod's UID, or if the
+    registry is too old to track key changes.
     """
-    ports = {(key.ip, key.port) for key in map(parse_instance_key, keys)}
     scope = (api.scope["namespace"], api.scope["group"], service)
     async with _optional_check("whether the instance has other overrides"):
         listed = (await api.fetch_json(service_url_path(service), ServiceList)).instances
         current = {str(i.key) for i in listed}
-        owners = {(i.ip, i.port): i.owner for i in listed if (i.ip, i.port) in ports}
+        selected = [i for i in listed if i.key in keys]
         for each in await fetch_overrides(api):
             if get_service_key(each) != scope or each.pod or each.key in current:
                 continue
-            key = parse_instance_key(each.key)
-            owner = owners.get((key.ip, key.port))
-            if owner is not None and (owner or key.owner) and each.override.enabled is False:
+            if each.override.enabled is False and find_current_keys(each, selected):
+                command = format_override_command("delete", each)
                 _warn(
-                    f"override {each.key} remains, and can take the pod offline after an upgrade or a change "
-                    f"to its annotations. To delete it, run `{format_override_command('delete', each)}`."
+                    f"override {each.key} remains and can take the pod offline after a registry upgrade or a "
+                    f"change to the pod's annotations. To delete it, run `{command}`."
                 )
 
 

@@ -46,7 +46,7 @@ class Precondition(NamedTuple):
         return cls(headers.get(IF_MATCH), headers.get(IF_NONE_MATCH) == "*")
 
     def matches(self, record: msgspec.Struct | None) -> bool:
-        """Return whether ``If-Match`` is present and accepts a record."""
+        """Return whether ``If-Match`` is present and matches ``record``."""
         if self.if_match is None or record is None:
             return False
         # Proxies that compress responses add the prefix W/.

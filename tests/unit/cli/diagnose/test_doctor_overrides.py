@@ -96,9 +96,14 @@ async def test_doctor_reports_an_override_under_an_earlier_key(pod, monkeypatch,
         assert [each.enabled for each in pod.list_instances()] == [not is_wanted]
 
 
-async def test_doctor_allows_keeping_the_override_of_a_deregistered_pod(pod, monkeypatch):
+@pytest.mark.parametrize("service", ["orders", "empty"], ids=["reused address", "no instances"])
+async def test_doctor_says_that_the_warning_about_a_deregistered_pod_can_be_ignored(
+    pod, monkeypatch, service
+):
     omit_pod_field(monkeypatch)
-    await pod.store_old_override(ip="127.0.0.9", owner="other")
+    monkeypatch.setattr("rollbook_cli.services.fetching.MAX_SINGLE_REQUESTS", 0)
+    await pod.add_register_annotation()
+    await pod.store_old_override(service=service, owner="other")
     finding = await pod.diagnose()
     assert "reason: leak" in finding["detail"]
     assert "ignore this warning" in finding["advice"]

@@ -155,7 +155,7 @@ async def test_apply_and_diff_fail_while_another_override_takes_precedence(run, 
     for status in (1, 0):
         for command in (["apply"], ["apply", "--dry-run"], ["diff"]):
             output = await run(*command, "-f", "-", text=text, status=status)
-            assert ("does not take effect" in output) == bool(status)
+            assert ("does not take full effect" in output) == bool(status)
         if status:
             await run("override", "delete", "orders", "127.0.0.7:80:west:pod")
 
@@ -163,7 +163,7 @@ async def test_apply_and_diff_fail_while_another_override_takes_precedence(run, 
 async def test_overrides_under_several_keys_are_applied_and_deleted_together(etcd, registry, run):
     for weight in (8, 9):
         text = "\n---\n".join(make_manifest(key, weight=weight) for key in ("east:pod", "west:pod"))
-        assert (await run("apply", "-f", "-", text=f"---\n{text}")).count("may not take effect") == 2
+        assert (await run("apply", "-f", "-", text=f"---\n{text}")).count("may not take full effect") == 2
         assert describe(registry) == (True, weight)
     await run("apply", "-f", "-", text=make_manifest("north:pod", weight=5), status=1)
     await run("override", "delete", "orders", "pod")

@@ -168,8 +168,8 @@ class OverridesApi:
         an existing record is never replaced.
 
         A pod's port can have overrides under several keys, and it stays offline while any of them disables
-        it. This request replaces all of them, unless you send `If-None-Match: *` or an ETag from
-        `GET /overrides`. In those cases, it checks and changes only the override under this key.
+        it. By default, this request replaces all of them. To check and change only the override under this
+        key, send `If-None-Match: *`, or send this key's ETag from `GET /overrides` in `If-Match`.
         """
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_service(request, "override an instance", ref.service_key, ref.owner)
