@@ -204,6 +204,8 @@ async def set_override(
         note = await _describe_effect(api, service, answer.key) if absent else ""
         values = format_override(answer.override) + note
         click.echo(f"Override set for instance {answer.key} of service {service}: {values}")
+    if enabled:
+        await warn_of_remaining_overrides(api, service, keys)
 
 
 @api_command("delete")

@@ -119,7 +119,7 @@ async def warn_of_remaining_overrides(api: ApiClient, service: str, keys: Collec
     """Warn about offline overrides that remain under the earlier keys of a pod's port.
 
     Such an override survives a request for the current key if the override lacks the pod's UID, or if the
-    registry is too old to track key changes.
+    registry is too old to track key changes. Deleting an override by its full key also keeps the others.
     """
     scope = (api.scope["namespace"], api.scope["group"], service)
     async with _optional_check("whether the instance has other overrides"):
@@ -127,14 +127,16 @@ async def warn_of_remaining_overrides(api: ApiClient, service: str, keys: Collec
         current = {str(i.key) for i in listed}
         selected = [i for i in listed if i.key in keys]
         for each in await fetch_overrides(api):
-            if get_service_key(each) != scope or each.pod or each.key in current:
+            if get_service_key(each) != scope or each.key in current or (each.pod and not each.present):
                 continue
             if each.override.enabled is False and find_current_keys(each, selected):
                 command = format_override_command("delete", each)
-                _warn(
-                    f"override {each.key} remains and can take the pod offline after a registry upgrade or a "
-                    f"change to the pod's annotations. To delete it, run `{command}`."
+                effect = (
+                    "keeps the pod offline"
+                    if each.pod
+                    else "can take the pod offline after a registry upgrade or an annotation change"
                 )
+                _warn(f"override {each.key} remains and {effect}. To delete it, run `{command}`.")
 
 
 def format_override_command(verb: str, override: OverrideListed, instance: str = "") -> str:

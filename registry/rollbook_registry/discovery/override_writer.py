@@ -237,20 +237,22 @@ class OverrideWriter:
     async def delete_override(self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL) -> bool:
         """Delete the override under a key or, if there is none, the overrides of its counterparts.
 
-        Return ``False`` if there is nothing to delete.
+        With an ETag that covers all of these overrides, delete all of them. Return ``False`` if there is
+        nothing to delete.
         """
         access = await self._fetch_access(ref)
         stored = self._records.overrides.get(ref)
-        is_stored = stored is not None
-        if not (is_stored or find_counterparts_to_delete(self._catalog.groups, self._records, ref)):
+        others = find_counterparts_to_delete(self._catalog.groups, self._records, ref)
+        if stored is None and not others:
             return False
         self._authorize(ref, access)
-        if precondition.if_match is not None and not precondition.matches(stored):
+        has_combined_etag = precondition.if_match is not None and not precondition.matches(stored)
+        if has_combined_etag:
             self._check_precondition(ref, stored, precondition)
             # The store checks only this key, to detect a concurrent write.
             precondition = Precondition(compute_etag(stored)) if stored else Precondition(must_be_new=True)
         await replace_record(self._record_service, OverrideChange(ref, None), precondition)
-        if not is_stored:
+        if others and (stored is None or has_combined_etag):
             await self._delete_counterparts(access.counterparts)
         return True
 

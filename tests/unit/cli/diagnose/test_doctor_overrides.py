@@ -109,12 +109,13 @@ async def test_doctor_says_that_the_warning_about_a_deregistered_pod_can_be_igno
     assert "ignore this warning" in finding["advice"]
 
 
-async def test_online_warns_if_an_older_registry_keeps_the_override_of_an_earlier_key(pod, monkeypatch):
+@pytest.mark.parametrize("command", [("online",), ("override", "set", "--enabled")])
+async def test_enabling_warns_if_an_older_registry_keeps_an_override(pod, monkeypatch, command):
     omit_pod_field(monkeypatch)
-    monkeypatch.setattr("rollbook_registry.discovery.override_access.find_counterparts", lambda *_, **__: {})
+    monkeypatch.setattr("rollbook_registry.naming.state.durable_records.get_overridden_pod", lambda *_: "")
     await pod.add_register_annotation()
     await pod.store_old_override(cluster="east", owner="uid")
-    assert "127.0.0.1:80:east:uid remains" in (await pod.run("online", "orders", "uid", *SCOPE)).stderr
+    assert "127.0.0.1:80:east:uid remains" in (await pod.run(*command, "orders", "uid", *SCOPE)).stderr
 
 
 async def test_advice_ties_an_old_override_to_its_pod(pod):

@@ -144,8 +144,8 @@ async def test_etag_of_an_instance_covers_the_overrides_under_all_of_its_keys(re
         etags.append((await registry.request("GET", path))[2]["ETag"])
     statuses = [(await registry.request(method, path, json=body, headers={"If-Match": e}))[0] for e in etags]
     assert statuses == [412, 200 if body else 204]
-    assert [ref.cluster for ref in registry.catalog.durable_records.overrides] == ["west" if body else "east"]
-    assert describe(registry)[0] == bool(body)
+    assert [ref.cluster for ref in registry.catalog.durable_records.overrides] == (["west"] if body else [])
+    assert describe(registry) == (True, 1)
 
 
 @pytest.mark.parametrize("values", [{"weight": 0}, {"enabled": True}, {"metadata": {"a": "b"}}])
@@ -187,7 +187,8 @@ async def test_override_delete_with_a_full_key_deletes_only_that_override(etcd, 
     take_offline_elsewhere(etcd)
     await run("apply", "-f", "-", text=make_manifest("west:pod", weight=9))
     for status in (0, 1):
-        await run("override", "delete", "orders", "127.0.0.7:80:west:pod", status=status)
+        output = await run("override", "delete", "orders", "127.0.0.7:80:west:pod", status=status)
+        assert status or f"{EARLIER.key} remains and keeps the pod offline" in output
         assert describe(registry) == (False, 1)
 
 

@@ -185,7 +185,8 @@ class OverridesApi:
         """Delete an instance's override.
 
         If the instance is registered under this key but the key has no override, the request deletes the
-        overrides under the other keys of the same pod and port.
+        overrides under the other keys of the same pod and port. It also deletes them if `If-Match` contains
+        the ETag from a GET request to this path.
 
         With `If-Match`, the override is deleted only if the current ETag matches.
         """
