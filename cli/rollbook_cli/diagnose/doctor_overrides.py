@@ -19,7 +19,7 @@ from rollbook.net.http_client import service_url_path
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.fetching import fetch_lists, fetch_overrides, get_service_key
 from rollbook_cli.services.instance_selection import find_current_keys
-from rollbook_cli.services.traffic_warnings import format_override_command
+from rollbook_cli.services.traffic_warnings import format_delete_command, format_override_arguments
 from rollbook_common.api.nacos_clients import InstancePods
 from rollbook_common.program.tables import make_visible
 from rollbook_common.program.wording import format_count
@@ -88,11 +88,12 @@ def _explain_unlisted_key(override: OverrideListed, current_keys: list[str]) -> 
 
 
 def _advise_move(override: OverrideListed, current_keys: list[str]) -> str:
-    delete = format_override_command("delete", override)
+    delete = format_delete_command(override)
     if not current_keys and not override.pod:
         return f"To keep these values for the pod, ignore this warning. Otherwise, run `{delete}`."
     # The key is unknown if the application of a dual-stack pod has registered the pod's other address.
-    command = format_override_command("set", override, current_keys[0] if current_keys else "CURRENT_KEY")
+    key = current_keys[0] if current_keys else "CURRENT_KEY"
+    command = f"rollbook override set {format_override_arguments(override, key)}"
     return (
         f"To keep these values, pass them as options to `{command}`, and then rerun `rollbook doctor`. If "
         f"you have set the values and the warning remains, or if you no longer need them, run `{delete}`."
@@ -103,7 +104,7 @@ def _advise_rewrite(override: OverrideListed) -> str:
     # If an administrator rewrote an application's own update, the application might be unable to undo it.
     if override.override.reason == NACOS_OVERRIDE_REASON:
         return "Repeat the instance update through the Nacos API, or recreate the pod."
-    command = format_override_command("set", override)
+    command = f"rollbook override set {format_override_arguments(override, override.key)}"
     return (
         f"To tie the override to the pod, run `{command}` with an option that repeats one of the override's "
         "values, such as --disabled if the pod is offline."

@@ -56,7 +56,7 @@ async def check_override_effects(api: ApiClient, records: Iterable[Record]) -> b
             click.echo(
                 f"{start} take full effect, because the same instance also has an override under "
                 f"{', '.join(sorted(keys - {each.key}))}; remove each unwanted override with "
-                "`rollbook override delete SERVICE KEY`",
+                "`rollbook override delete --exact SERVICE KEY`",
                 err=True,
             )
     return has_passed

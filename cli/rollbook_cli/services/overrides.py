@@ -211,7 +211,12 @@ async def set_override(
 @api_command("delete")
 @click.argument("service", type=SERVICE_NAME)
 @instance_argument
-async def delete_override(api: ApiClient, service: str, which: str) -> None:
+@click.option(
+    "--exact",
+    is_flag=True,
+    help="Treat INSTANCE as a full key. Otherwise, IP:PORT:CLUSTER can also match IP:PORT:CLUSTER:POD_UID.",
+)
+async def delete_override(api: ApiClient, service: str, which: str, *, exact: bool) -> None:
     """Delete an override and restore the registered values.
 
     INSTANCE is a pod name, pod UID, address, instance ID or instance key.
@@ -221,7 +226,7 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
     """
     stored = await _find_overridden_keys(api, service, which)
     present = await find_present_keys(api, service, which)
-    if which in present or which in stored:
+    if exact or which in present or which in stored:
         keys = [key for key in stored if key == which]
     else:
         # Delete each current key twice. The first request deletes the override under that key, and the second

@@ -130,7 +130,7 @@ async def warn_of_remaining_overrides(api: ApiClient, service: str, keys: Collec
             if get_service_key(each) != scope or each.key in current or (each.pod and not each.present):
                 continue
             if each.override.enabled is False and find_current_keys(each, selected):
-                command = format_override_command("delete", each)
+                command = format_delete_command(each)
                 effect = (
                     "keeps the pod offline"
                     if each.pod
@@ -139,9 +139,12 @@ async def warn_of_remaining_overrides(api: ApiClient, service: str, keys: Collec
                 _warn(f"override {each.key} remains and {effect}. To delete it, run `{command}`.")
 
 
-def format_override_command(verb: str, override: OverrideListed, instance: str = "") -> str:
-    scope = ["--namespace", override.namespace, "--group", override.group]
-    return shlex.join(["rollbook", "override", verb, override.service, instance or override.key, *scope])
+def format_delete_command(override: OverrideListed) -> str:
+    return f"rollbook override delete --exact {format_override_arguments(override, override.key)}"
+
+
+def format_override_arguments(override: OverrideListed, key: str) -> str:
+    return shlex.join([override.service, key, "--namespace", override.namespace, "--group", override.group])
 
 
 async def _warn_of_last_instance(api: ApiClient, service: str, keys: Collection[str]) -> None:

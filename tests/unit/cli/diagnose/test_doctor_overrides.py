@@ -55,9 +55,9 @@ class Pod:
         (finding,) = (each for each in findings if "override" in each["detail"])
         return finding
 
-    async def follow(self, advice, *options, position=-1):
+    async def follow(self, advice, *options, position=-1, status=0):
         result = await self.run(*shlex.split(re.findall(r"`rollbook (.*?)`", advice)[position]), *options)
-        assert result.exit_code == 0, result.output
+        assert result.exit_code == status, result.output
 
 
 def omit_pod_field(monkeypatch):
@@ -116,6 +116,15 @@ async def test_enabling_warns_if_an_older_registry_keeps_an_override(pod, monkey
     await pod.add_register_annotation()
     await pod.store_old_override(cluster="east", owner="uid")
     assert "127.0.0.1:80:east:uid remains" in (await pod.run(*command, "orders", "uid", *SCOPE)).stderr
+
+
+async def test_suggested_delete_command_keeps_an_override_that_has_moved_to_a_longer_key(pod):
+    await pod.run("offline", "orders", "orders-1", *SCOPE)
+    await pod.add_register_annotation()
+    advice = (await pod.diagnose())["advice"]
+    await pod.follow(advice, "--disabled", position=0)
+    await pod.follow(advice, status=1)
+    assert [each.enabled for each in pod.list_instances()] == [False]
 
 
 async def test_advice_ties_an_old_override_to_its_pod(pod):
