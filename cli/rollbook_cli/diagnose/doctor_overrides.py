@@ -95,8 +95,9 @@ def _advise_move(override: OverrideListed, current_keys: list[str]) -> str:
     key = current_keys[0] if current_keys else "CURRENT_KEY"
     command = f"rollbook override set {format_override_arguments(override, key)}"
     return (
-        f"To keep these values, pass them as options to `{command}`, and then rerun `rollbook doctor`. If "
-        f"you have set the values and the warning remains, or if you no longer need them, run `{delete}`."
+        f"To keep this override, run `{command}` with its values as options, such as --disabled. Then delete "
+        f"the old key, if it remains, with `{delete}`. To discard the override, run only the second command. "
+        "If a manifest defines the override, update the manifest too."
     )
 
 

@@ -214,15 +214,16 @@ async def set_override(
 @click.option(
     "--exact",
     is_flag=True,
-    help="Treat INSTANCE as a full key. Otherwise, IP:PORT:CLUSTER can also match IP:PORT:CLUSTER:POD_UID.",
+    help="Delete only the override stored under this exact key. Without this option, IP:PORT:CLUSTER can "
+    "also match IP:PORT:CLUSTER:POD_UID.",
 )
 async def delete_override(api: ApiClient, service: str, which: str, *, exact: bool) -> None:
     """Delete an override and restore the registered values.
 
     INSTANCE is a pod name, pod UID, address, instance ID or instance key.
 
-    If the instance has several overrides, the command deletes all of them. To delete only one, pass its full
-    key, as shown by `rollbook override get`.
+    If the instance has several overrides, the command deletes all of them. To delete only one, pass --exact
+    and the key that `rollbook override get` shows.
     """
     stored = await _find_overridden_keys(api, service, which)
     present = await find_present_keys(api, service, which)
@@ -247,7 +248,7 @@ async def delete_override(api: ApiClient, service: str, which: str, *, exact: bo
         await print_hints(api, service)
         raise click.ClickException(
             f"no override found for instance {which} of service {service}. Run `rollbook override get` to "
-            "find the key under which the override is stored."
+            "check whether it has been moved to another key or deleted."
         )
     await warn_of_remaining_overrides(api, service, deleted)
 

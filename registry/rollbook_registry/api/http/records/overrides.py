@@ -184,9 +184,9 @@ class OverridesApi:
     async def delete_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete an instance's override.
 
-        If the instance is registered under this key but the key has no override, the request deletes the
-        overrides under the other keys of the same pod and port. It also deletes them if `If-Match` contains
-        the ETag from a GET request to this path.
+        If this is the instance's current key, the request also deletes the overrides under the other keys of
+        the same pod and port in two cases: this key has no override, or `If-Match` contains the ETag from a
+        GET request to this path.
 
         With `If-Match`, the override is deleted only if the current ETag matches.
         """
