@@ -82,7 +82,7 @@ def trail():
 
 @pytest.fixture
 async def registry(start):
-    registry = await start_with_users(lambda **more: start(nacos_grpc=True, **more))
+    registry = await start_with_users(lambda **more: start(nacos_grpc=True, grpc_port=0, **more))
     registry.root, registry.ann = [
         (await registry.server.logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
         for name in ("root", "ann")
