@@ -51,7 +51,8 @@ class OverrideListed(msgspec.Struct, kw_only=True):
     `pod` is the UID of the pod that the override is tied to, or empty if it applies only by address. Older
     registries omit this field.
 
-    Send `etag` in `If-Match` to make a write conditional.
+    Send `etag` in `If-Match` to make a write conditional. It covers only this record, whereas the `ETag`
+    header of a pod's override also covers the overrides under the port's other keys.
     """
 
     namespace: str

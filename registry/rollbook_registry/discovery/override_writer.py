@@ -1,7 +1,8 @@
 """The write path for overrides, shared by all APIs. See ``record_writer.py`` for the other records.
 
 A pod's port can have several instance keys (see ``effective_overrides.py``), and only the catalog records
-which key stores the override. A write therefore first waits for this replica to catch up with the store.
+which key stores the override. A write therefore first waits for this replica to catch up with the store,
+and then changes all of the keys in one transaction.
 """
 
 from __future__ import annotations
@@ -30,7 +31,11 @@ from rollbook_registry.naming.reports.record_creators import (
     has_administrator_values,
     override_creator_role,
 )
-from rollbook_registry.naming.state.effective_overrides import find_counterparts, find_counterparts_to_delete
+from rollbook_registry.naming.state.effective_overrides import (
+    can_have_counterparts,
+    find_counterparts,
+    find_counterparts_to_delete,
+)
 from rollbook_registry.naming.state.pod_ownership import (
     NO_POD,
     can_belong_to,
@@ -39,7 +44,7 @@ from rollbook_registry.naming.state.pod_ownership import (
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition, compute_etag
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from rollbook.model import EntryRef
     from rollbook_registry.naming.catalog import Catalog
@@ -63,15 +68,38 @@ class OverrideWriter:
         self._checks_creators = checks_creators
         self._service_roles = service_roles
 
-    async def _fetch_access(self, ref: EntryRef) -> OverrideAccess:
-        """Wait until the catalog has the instance's latest override, and return the client's access to it.
+    async def _commit(
+        self,
+        ref: EntryRef,
+        plan: Callable[[Override | None], list[OverrideChange]],
+        *,
+        is_blind: bool = False,
+    ) -> bool:
+        """Commit the changes that ``plan`` returns, and return whether there were any.
 
-        The no-op update reads the key from the store, which waits until the catalog has applied the stored
-        value. If the key does not exist, the read waits for all committed changes. Unlike
-        `RecordService.prepare_write`, it waits as long as a write does for an etcd leader election to finish.
+        ``plan`` receives the override stored under ``ref``, and returns changes for that key and its
+        counterparts. It can run more than once. If retries fail, a blind write overwrites ``ref`` regardless
+        of its value, but only if no other key needs to change.
         """
-        await self._record_service.update_record(OverrideChange(ref, None), lambda _: None)
-        return self._find_access(ref, self._records.overrides.get(ref))
+        changes: list[OverrideChange] = []
+
+        def list_records() -> list[OverrideChange]:
+            return [OverrideChange(each, None) for each in (ref, *self._find_access(ref, None).counterparts)]
+
+        def update(stored: Sequence[OverrideChange]) -> list[OverrideChange]:
+            nonlocal changes
+            changes = plan(stored[0].override)
+            return changes
+
+        if can_have_counterparts(self._catalog.groups, self._records, ref):
+            await self._record_service.catch_up()
+        try:
+            await self._record_service.update_records(list_records, update)
+        except Problem as problem:
+            if not (is_blind and len(changes) == 1 and is_caused_by_old_record(problem)):
+                raise
+            await replace_record(self._record_service, changes[0], UNCONDITIONAL, needs_old_record=False)
+        return bool(changes)
 
     def _find_access(self, ref: EntryRef, stored: Override | None) -> OverrideAccess:
         return OverrideAccess(self._catalog, CURRENT_IDENTITY.get(), ref, stored)
@@ -123,12 +151,12 @@ class OverrideWriter:
     async def write_override(
         self, ref: EntryRef, override: Override, *, precondition: Precondition = UNCONDITIONAL
     ) -> None:
-        await self._commit(ref, lambda _: override, precondition, is_blind=precondition == UNCONDITIONAL)
+        await self._replace(ref, lambda _: override, precondition, is_blind=precondition == UNCONDITIONAL)
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
-        await self._commit(ref, update, UNCONDITIONAL, is_blind=False)
+        await self._replace(ref, update, UNCONDITIONAL, is_blind=False)
 
-    async def _commit(
+    async def _replace(
         self,
         ref: EntryRef,
         update: Callable[[Override], Override],
@@ -136,39 +164,27 @@ class OverrideWriter:
         *,
         is_blind: bool,
     ) -> None:
-        """Write an override. A blind write ignores the old values, so contention cannot fail it."""
-        self._check_pod_not_ended(ref)
-        change: OverrideChange | None = None
-        replaced: dict[EntryRef, Override] = {}
-
-        def update_stored(stored: OverrideChange) -> OverrideChange:
-            nonlocal change, replaced
-            access = self._find_access(ref, stored.override)
+        def plan(stored: Override | None) -> list[OverrideChange]:
+            access = self._find_access(ref, stored)
             stamped = self._authorize_and_stamp(ref, access, update(access.current or Override()))
-            covers_all_keys = self._check_precondition(ref, stored.override, precondition)
-            replaced = access.counterparts if covers_all_keys else {}
-            change = OverrideChange(ref, stamped)
-            return change
+            replaced = access.counterparts if self._check_precondition(ref, stored, precondition) else {}
+            return [OverrideChange(ref, stamped), *(OverrideChange(other, None) for other in replaced)]
 
-        try:
-            await self._record_service.update_record(OverrideChange(ref, None), update_stored)
-        except Problem as problem:
-            if not is_blind or change is None or not is_caused_by_old_record(problem):
-                raise
-            await replace_record(self._record_service, change, UNCONDITIONAL, needs_old_record=False)
-        await self._delete_counterparts(replaced)
-
-    async def _delete_counterparts(self, counterparts: dict[EntryRef, Override]) -> None:
-        for other, override in counterparts.items():
-            # Keep an override that has changed, so that concurrent writes cannot delete each other's results.
-            await self.delete_override_if(other, condition=override.__eq__)
+        self._check_pod_not_ended(ref)
+        await self._commit(ref, plan, is_blind=is_blind)
 
     def find_etag_source(self, ref: EntryRef, stored: Override | None) -> msgspec.Struct | None:
-        """Return the value to hash for an ETag that also covers the overrides under the port's other keys."""
-        if stored is None:
-            return self._catalog.find_override(ref)
-        others = find_counterparts(self._catalog.groups, self._records, ref).values()
-        return _CombinedEtags(sorted(map(compute_etag, (stored, *others)))) if others else stored
+        """Return the value to hash for an ETag that also covers the overrides under the port's other keys.
+
+        For a pod, this ETag differs from the record's own ETag even if there is only one override. Otherwise,
+        it would still match after another client added a second override.
+        """
+        groups = self._catalog.groups
+        if not can_have_counterparts(groups, self._records, ref):
+            return stored
+        overrides = filter(None, (stored, *find_counterparts(groups, self._records, ref).values()))
+        etags = sorted(map(compute_etag, overrides))
+        return _CombinedEtags(etags) if etags else None
 
     def _check_precondition(self, ref: EntryRef, stored: Override | None, precondition: Precondition) -> bool:
         """Raise 412 if the precondition fails. Return whether a write can replace other keys' overrides."""
@@ -176,9 +192,10 @@ class OverrideWriter:
             precondition.check(stored)
             return not precondition.must_be_new
         # An ETag from the override list covers only one record, so the client may not have seen the others.
-        combined = self.find_etag_source(ref, stored)
-        precondition.check(stored if precondition.matches(stored) else combined)
-        return precondition.matches(combined)
+        # If this key has no override, the console sends the ETag of the override that is in effect.
+        single, combined = stored or self._catalog.find_override(ref), self.find_etag_source(ref, stored)
+        precondition.check(single if precondition.matches(single) else combined)
+        return stored is None or precondition.matches(combined)
 
     def _authorize_and_stamp(self, ref: EntryRef, access: OverrideAccess, wanted: Override) -> Override:
         before = access.current or Override()
@@ -210,24 +227,19 @@ class OverrideWriter:
 
     async def bring_online(self, ref: EntryRef) -> None:
         """Undo ``offline`` for an instance and its counterparts, and keep their weight and metadata."""
-        access = await self._fetch_access(ref)
-        # Check the requested instance and use the result for every key, because the override that enables
-        # the instance may be stored under a counterpart's key.
-        keeps_enabled = self._is_registered_as_disabled(ref)
-        for each in (ref, *access.counterparts):
-            await self._undo_offline(each, keeps_enabled=keeps_enabled)
 
-    async def _undo_offline(self, ref: EntryRef, *, keeps_enabled: bool) -> None:
-        def update_stored(stored: OverrideChange) -> OverrideChange | None:
-            override = stored.override
-            self._authorize(ref, self._find_access(ref, override), only_enabled=True)
-            if override is None or override.enabled is None:
-                return None
-            if override.enabled and keeps_enabled:
-                return None  # clearing the flag would take the instance out of service
-            return OverrideChange(ref, restore_online_state(override))
+        def plan(stored: Override | None) -> list[OverrideChange]:
+            # If the instance was registered as disabled, clearing `enabled: true` would take it offline.
+            keeps_enabled = self._is_registered_as_disabled(ref)
+            changes = []
+            for each, override in {ref: stored, **self._find_access(ref, stored).counterparts}.items():
+                self._authorize(each, self._find_access(each, override), only_enabled=True)
+                if override is None or override.enabled is None or (override.enabled and keeps_enabled):
+                    continue
+                changes.append(OverrideChange(each, restore_online_state(override)))
+            return changes
 
-        await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+        await self._commit(ref, plan)
 
     def _is_registered_as_disabled(self, ref: EntryRef) -> bool:
         groups = self._catalog.groups
@@ -240,21 +252,19 @@ class OverrideWriter:
         With an ETag that covers all of these overrides, delete all of them. Return ``False`` if there is
         nothing to delete.
         """
-        access = await self._fetch_access(ref)
-        stored = self._records.overrides.get(ref)
-        others = find_counterparts_to_delete(self._catalog.groups, self._records, ref)
-        if stored is None and not others:
-            return False
-        self._authorize(ref, access)
-        has_combined_etag = precondition.if_match is not None and not precondition.matches(stored)
-        if has_combined_etag:
+
+        def plan(stored: Override | None) -> list[OverrideChange]:
+            others = find_counterparts_to_delete(self._catalog.groups, self._records, ref)
+            if stored is None and not others:
+                return []
+            access = self._find_access(ref, stored)
+            self._authorize(ref, access)
             self._check_precondition(ref, stored, precondition)
-            # The store checks only this key, to detect a concurrent write.
-            precondition = Precondition(compute_etag(stored)) if stored else Precondition(must_be_new=True)
-        await replace_record(self._record_service, OverrideChange(ref, None), precondition)
-        if others and (stored is None or has_combined_etag):
-            await self._delete_counterparts(access.counterparts)
-        return True
+            has_combined_etag = precondition.if_match is not None and not precondition.matches(stored)
+            deleted = access.counterparts if others and (stored is None or has_combined_etag) else {}
+            return [OverrideChange(each, None) for each in (ref, *deleted)]
+
+        return await self._commit(ref, plan, is_blind=precondition == UNCONDITIONAL)
 
     async def delete_override_if(self, ref: EntryRef, *, condition: Callable[[Override], bool]) -> bool:
         """Delete the stored override if it satisfies ``condition``. Return whether it was deleted."""

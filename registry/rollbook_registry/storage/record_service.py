@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, cast
 
 import structlog
 
@@ -35,6 +35,15 @@ ChangeT = TypeVar("ChangeT", bound="RecordChange")
 MAX_UPDATE_ATTEMPTS: Final = 10
 
 CONFIRMATION_RETRY_INTERVAL: Final = 0.5
+
+_UNUSED_KEY: Final = ".unused"
+"""A key that is never written. Reading a missing key waits for all committed changes."""
+
+
+class _StoredRecord(NamedTuple):
+    record: RecordChange
+    encoded: KeyChange
+    is_unreadable: bool
 
 
 @contextlib.contextmanager
@@ -77,7 +86,7 @@ class RecordService:
         self.write_listeners: list[Callable[[Sequence[RecordChange]], None]] = []
         """Called with the changes that were written through this replica, in the task that wrote them."""
         self.update_listeners: list[Callable[[RecordChange, RecordChange, bool], None]] = []
-        """Called after `update_record` commits, in the task that wrote the record.
+        """Called once per changed record after `update_records` commits, in the task that wrote it.
 
         The arguments are the old record, the new record, and whether the old record was unreadable.
         """
@@ -174,6 +183,15 @@ class RecordService:
         """Like `require_current`, but the error tells a writer that nothing was written."""
         with _explain_as_failed_write():
             await self.require_current()
+
+    async def catch_up(self) -> None:
+        """Wait until this replica has every committed change.
+
+        Unlike `prepare_write`, this waits for an etcd leader election for as long as a write does.
+        """
+        if self.needs_confirmation:
+            with _explain_as_failed_write():
+                await self._store.read_value(_UNUSED_KEY)
 
     def request_confirmation(self) -> None:
         """Arrange to call `confirmation_listeners` once this replica has every change committed so far."""
@@ -280,28 +298,60 @@ class RecordService:
         Raises:
             Problem: 409 ``conflict`` after `MAX_UPDATE_ATTEMPTS` attempts, or 503 ``store_unavailable``.
         """
-        key = self._codec.encode_record(absent).key
+
+        def update_one(stored: Sequence[ChangeT]) -> list[ChangeT]:
+            wanted = update(stored[0])
+            return [] if wanted is None else [wanted]
+
+        await self.update_records(lambda: [absent], update_one)
+
+    async def update_records(
+        self,
+        list_records: Callable[[], Sequence[ChangeT]],
+        update: Callable[[Sequence[ChangeT]], Sequence[ChangeT]],
+    ) -> None:
+        """Like `update_record`, but change several records of one kind in a single transaction.
+
+        Args:
+            list_records: Returns one change per record to read, like ``absent`` in `update_record`. If its
+                result changes during the read, the update starts over.
+            update: Returns changes for any of those records. They are committed only if none of the records
+                has changed since it was read.
+        """
         for _ in range(MAX_UPDATE_ATTEMPTS):
-            with _explain_as_failed_write():
-                value = await self._store.read_value(key)
-            stored = self._codec.decode_record(KeyChange(key, value))
-            unreadable = isinstance(stored, UnreadableRecord)
-            current = absent if unreadable else cast("ChangeT", stored)
-            wanted = update(current)
-            if wanted is None:
+            absent = list_records()
+            stored = {each[0]: await self._read_record(each) for each in absent}
+            if list_records() != absent:
+                continue
+            wanted = update([cast("ChangeT", each.record) for each in stored.values()])
+            if not wanted:
                 return
             end_dry_run()
+            pairs = [(stored[new[0]], new) for new in wanted]
             try:
-                change = self._codec.encode_record(wanted, previous=None if unreadable else value)
-                await self._store.write_batch([change], expect={key: value})
+                batch = [
+                    self._codec.encode_record(new, previous=None if old.is_unreadable else old.encoded.value)
+                    for old, new in pairs
+                ]
+                await self._store.write_batch(batch, expect=dict(each.encoded for each in stored.values()))
             except Problem as problem:
                 if problem.code != "conflict":
                     raise
             else:
-                self._announce_written([wanted])
-                for listener in self.update_listeners:
-                    listener(current, wanted, unreadable)
+                self._announce_written(wanted)
+                for old, new in pairs:
+                    for listener in self.update_listeners:
+                        listener(old.record, new, old.is_unreadable)
                 if self.identity.is_pending:
                     await self.identity.wait_until_handled()
                 return
         raise Problem("conflict", "the update repeatedly conflicted with concurrent changes; try again")
+
+    async def _read_record(self, absent: RecordChange) -> _StoredRecord:
+        key = self._codec.encode_record(absent).key
+        with _explain_as_failed_write():
+            encoded = KeyChange(key, await self._store.read_value(key))
+        record = self._codec.decode_record(encoded)
+        if isinstance(record, UnreadableRecord):
+            return _StoredRecord(absent, encoded, is_unreadable=True)
+        return _StoredRecord(record, encoded, is_unreadable=False)

@@ -5,8 +5,8 @@ or the sidecar registered the port, but not if the application did. It also incl
 which can change. Instances that represent the same port are *counterparts*, and they share an override.
 
 A write stores the override under the requested key and deletes it from the other keys. An older registry
-version, or a conditional, interrupted, or concurrent write, can leave several overrides. The override under
-the instance's own key then takes precedence, but the instance stays offline if any override disables it.
+version, a conditional write, or concurrent creations can leave several overrides. The override under the
+instance's own key then takes precedence, but the instance stays offline if any override disables it.
 """
 
 from __future__ import annotations
@@ -60,6 +60,11 @@ def find_counterparts(
     pod = ref.owner or pod or _find_pod(groups, ref)
     others = records.overrides_by_port.get((pod, ref.service_key, ref.port), ())
     return {other: records.overrides[other] for other in others if _are_counterparts(groups, pod, ref, other)}
+
+
+def can_have_counterparts(groups: EntryGroups, records: DurableRecords, ref: EntryRef) -> bool:
+    """Return whether an instance or its override is known to belong to a pod."""
+    return bool(ref.owner or _find_pod(groups, ref) or get_overridden_pod(ref, records.overrides.get(ref)))
 
 
 def find_counterparts_to_delete(

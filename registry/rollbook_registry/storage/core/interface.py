@@ -223,6 +223,8 @@ class RecordStore(ABC):
     async def read_value(self, key: str) -> bytes | None:
         """Return the committed value of a key. The sink has received that value by the time this returns.
 
+        If the key does not exist, the sink has received every change that was committed before the call.
+
         Raises:
             Problem: 503 ``store_unavailable``.
         """

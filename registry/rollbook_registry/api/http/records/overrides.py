@@ -108,7 +108,7 @@ class OverridesApi:
                         "unknown_instance", "limit_reached", body=override_body),
             write_route("DELETE", f"{instance}/override", "delete_override", self.delete_override,
                         None, "The override was deleted, and the registered values apply again.",
-                        "not_found"),
+                        "not_found", "conflict"),
             write_route("POST", f"{instance}/offline", "offline", self.take_offline,
                         OverrideShown, "The instance is offline.", "pod_gone", "conflict",
                         "unknown_instance", "limit_reached", body=reason_body),
