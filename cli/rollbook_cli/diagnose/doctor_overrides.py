@@ -17,7 +17,11 @@ from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.services.explain_and_events import format_override
-from rollbook_cli.services.fetching import fetch_lists, fetch_overrides, get_service_key
+from rollbook_cli.services.fetching import (
+    fetch_instances_by_service,
+    fetch_overrides,
+    get_service_key,
+)
 from rollbook_cli.services.instance_selection import find_current_keys
 from rollbook_cli.services.traffic_warnings import format_delete_command, format_override_arguments
 from rollbook_common.api.nacos_clients import InstancePods
@@ -43,16 +47,17 @@ async def check_overrides(api: ApiClient) -> list[ClusterFinding]:
 
 
 async def _find_problems(api: ApiClient, overrides: list[OverrideListed]) -> AsyncIterator[ClusterFinding]:
-    by_service = {key: list(found) for key, found in itertools.groupby(overrides, get_service_key)}
-    lists = await fetch_lists(api, [found[0] for found in by_service.values()], {})
-    instances_by_service = {get_service_key(each): each.instances for each in lists}
-    for (namespace, group, service), found in by_service.items():
-        instances = instances_by_service.get((namespace, group, service), ())
-        keys = {str(i.key) for i in instances}
+    instances_by_service, is_settled = await fetch_instances_by_service(api, overrides)
+    if not is_settled:
+        detail = "could not be checked, because the registry's initial sync is still in progress"
+        yield "warning", "overrides", detail, "Run `rollbook doctor` again in a minute."
+        return
+    for (namespace, group, service), found in itertools.groupby(overrides, get_service_key):
+        instances = instances_by_service[namespace, group, service]
         by_address = []
         for each in found:
-            if each.key not in keys:
-                current = find_current_keys(each, instances)
+            if each.key not in instances:
+                current = find_current_keys(each, instances.values())
                 if problem := _explain_unlisted_key(each, current):
                     yield _make_warning(each, problem, _advise_move(each, current))
             elif each.present and each.pod == "":

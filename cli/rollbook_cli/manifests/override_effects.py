@@ -1,13 +1,14 @@
 """Checks whether the overrides in manifests take effect once they are stored.
 
 An override that matches no instance causes only a warning, because a manifest can be applied before its
-instance registers. It is an error if another override prevents any of its values from taking effect.
+instance registers. It is an error if any of its values does not take effect, either because another override
+takes precedence or because an older registry ignores overrides that do not use the pod's current key.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -15,15 +16,21 @@ from rollbook.model.identifiers import parse_instance_key
 from rollbook.net.http_client import instance_url_path
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.manifests.schema import InstanceOverride, Record, record_id
-from rollbook_cli.services.fetching import fetch_lists, fetch_overrides, get_service_key
+from rollbook_cli.services.explain_and_events import format_override
+from rollbook_cli.services.fetching import fetch_instances_by_service, fetch_overrides, get_service_key
 from rollbook_cli.services.instance_selection import find_current_keys
 from rollbook_cli.services.overrides import KEY_ADVICE
+from rollbook_cli.services.traffic_warnings import format_delete_command
 from rollbook_common.api.responses import OverrideListed, OverrideShown
+from rollbook_common.program.tables import make_visible
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from rollbook.model import Instance
     from rollbook_cli.connection.api_client import ApiClient
+
+_RETRY: Final = "run `rollbook diff -f` in a minute to check again"
 
 
 async def check_override_effects(api: ApiClient, records: Iterable[Record]) -> bool:
@@ -34,32 +41,69 @@ async def check_override_effects(api: ApiClient, records: Iterable[Record]) -> b
         if isinstance(each, InstanceOverride)
     }
     stored = await fetch_overrides(api) if wanted else []
-    keys_by_port = defaultdict(list)
+    by_port = defaultdict(list)
     for each in stored:
         if each.present:
             for port in _get_ports(each):
-                keys_by_port[port].append(each.key)
-    has_passed = True
-    for each in stored:
-        name = wanted.get((*get_service_key(each), each.key))
-        if name is None:
+                by_port[port].append(each)
+    has_passed, doubtful = True, []
+    by_key = {(*get_service_key(each), each.key): each for each in stored}
+    for key, name in wanted.items():
+        if (found := by_key.get(key)) is None:
+            _report(f"Warning: {name} could not be checked, because the registry did not return it; {_RETRY}")
             continue
-        keys = {key for port in _get_ports(each) for key in keys_by_port[port]}
-        if not each.present:
-            problem = f"has no effect yet, because no registered instance matches its key; {KEY_ADVICE}"
-            click.echo(f"Warning: {name} {problem}", err=True)
-        # Instances without a pod UID are independent of each other, even if they have the same port.
-        elif len(keys) > 1 and any(parse_instance_key(key).owner for key in keys):
-            is_overruled = await _is_overruled(api, each)
-            has_passed &= not is_overruled
-            start = f"Error: {name} does not" if is_overruled else f"Warning: {name} may not"
-            click.echo(
-                f"{start} take full effect, because the same instance also has an override under "
-                f"{', '.join(sorted(keys - {each.key}))}; remove each unwanted override with "
-                "`rollbook override delete --exact SERVICE KEY`",
-                err=True,
-            )
+        others = {o.key: o for port in _get_ports(found) for o in by_port[port] if o.key != found.key}
+        if others or not found.present or found.pod is None:
+            doubtful.append((found, list(others.values())))
+    instances, is_settled = await fetch_instances_by_service(api, [each for each, _ in doubtful])
+    for each, competitors in doubtful:
+        has_passed &= await _check_override(api, wanted, each, competitors, instances[get_service_key(each)])
+    if not is_settled:
+        _report(f"Warning: overrides cannot be fully checked during the registry's initial sync; {_RETRY}")
     return has_passed
+
+
+async def _check_override(
+    api: ApiClient,
+    wanted: dict[tuple[str, str, str, str], str],
+    override: OverrideListed,
+    others: list[OverrideListed],
+    instances: dict[str, Instance],
+) -> bool:
+    service = get_service_key(override)
+    name = wanted[*service, override.key]
+    current = [override.key] if override.key in instances else find_current_keys(override, instances.values())
+    key = current[0] if current else override.key
+    # An older registry omits `pod`, and can report an override as present although it ignores the override.
+    is_old_registry = override.pod is None
+    if is_old_registry and key != override.key and await _is_overruled(api, override, key):
+        _report(
+            f"Error: {name} does not take full effect, because it does not use the pod's current key; set "
+            f"spec.instance to {key}"
+        )
+        return False
+    if not override.present or (is_old_registry and not current):
+        problem = f"has no effect yet, because no registered instance matches its key; {KEY_ADVICE}"
+        _report(f"Warning: {name} {problem}")
+    # Instances without a pod UID are independent of each other, even if they have the same port.
+    elif others and any(parse_instance_key(each.key).owner for each in (override, *others)):
+        is_overruled = await _is_overruled(api, override, key)
+        start = f"Error: {name} does not" if is_overruled else f"Warning: {name} may not"
+        found = ", ".join(f"{each.key} ({format_override(each.override)})" for each in others)
+        if any((*service, each.key) in wanted for each in others):
+            advice = "Keep only one manifest for this instance, and apply it again."
+        else:
+            commands = " and ".join(f"`{format_delete_command(each)}`" for each in others)
+            advice = f"To keep only this manifest's override, run {commands}."
+        _report(
+            f"{start} take full effect, because the instance also has an override under {found}. {advice}"
+        )
+        return not is_overruled
+    return True
+
+
+def _report(text: str) -> None:
+    click.echo(make_visible(text), err=True)
 
 
 def _get_ports(override: OverrideListed) -> list[tuple[object, ...]]:
@@ -68,11 +112,8 @@ def _get_ports(override: OverrideListed) -> list[tuple[object, ...]]:
     return [(get_service_key(override), host, key.port) for host in (key.ip, override.pod) if host]
 
 
-async def _is_overruled(api: ApiClient, override: OverrideListed) -> bool:
-    """Return whether any value that ``override`` sets differs from the value in effect."""
-    (listed,) = await fetch_lists(api, [override], {})
-    current = find_current_keys(override, listed.instances)
-    key = override.key if override.key in current or not current else current[0]
+async def _is_overruled(api: ApiClient, override: OverrideListed, key: str) -> bool:
+    """Return whether any value that ``override`` sets differs from the value in effect for ``key``."""
     path = f"{instance_url_path(override.service, key)}/override"
     try:
         shown = await api.get(path, OverrideShown, {"namespace": override.namespace, "group": override.group})

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
-from rollbook.model import ServiceCount, ServiceList, ServicePage
+from rollbook.model import Instance, ServiceCount, ServiceList, ServicePage
 from rollbook.net.http_client import MAX_PAGE_SIZE, service_url_path
 from rollbook.net.registry_address import guess_http_urls
 from rollbook_cli.admin.namespaces import fetch_namespaces
@@ -46,6 +46,17 @@ async def fetch_overrides(api: ApiClient, filters: dict[str, str] | None = None)
     query = {"all_namespaces": "true", **(filters or {})}
     found = (await api.fetch_json("/overrides", Overrides, query=query, scoped=False)).overrides
     return sorted(found, key=lambda o: (get_service_key(o), o.key))
+
+
+async def fetch_instances_by_service(
+    api: ApiClient, overrides: Sequence[OverrideListed]
+) -> tuple[dict[tuple[str, str, str], dict[str, Instance]], bool]:
+    """Return the instances of the overrides' services by key, and whether the initial sync is complete."""
+    services = {get_service_key(each): each for each in overrides}
+    # A bulk response omits empty services, but at least one list is needed for its `settled` flag.
+    lists = await fetch_lists(api, list(services.values()), {}) or await fetch_lists(api, overrides[:1], {})
+    found = {get_service_key(each): {str(i.key): i for i in each.instances} for each in lists}
+    return {service: found.get(service, {}) for service in services}, all(each.settled for each in lists)
 
 
 async def fetch_outages(api: ApiClient, namespace: str = "") -> Outages:

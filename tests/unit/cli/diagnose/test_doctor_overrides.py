@@ -49,10 +49,15 @@ class Pod:
             CliRunner().invoke, main, ["--at", self.registry.url, *arguments], text
         )
 
+    async def run_with_manifest(self, *command, **values):
+        spec = {"namespace": "shop", "group": "eu", "service": "orders", **values}
+        header = {"apiVersion": "rollbook.io/v1alpha1", "kind": "InstanceOverride", "metadata": {"name": "a"}}
+        return await self.run(*command, "-f", "-", text=json.dumps(header | {"spec": spec}))
+
     async def diagnose(self):
         port = str(self.registry.server.session_port)
         findings = json.loads((await self.run("doctor", "--session-port", port, "-o", "json")).stdout)
-        (finding,) = (each for each in findings if "override" in each["detail"])
+        (finding,) = (each for each in findings if "override" in json.dumps(each))
         return finding
 
     async def follow(self, advice, *options, position=-1, status=0):
@@ -65,9 +70,17 @@ def omit_pod_field(monkeypatch):
     monkeypatch.setattr("rollbook_registry.api.http.records.overrides.get_overridden_pod", lambda *_: None)
 
 
+def ignore_earlier_keys(monkeypatch):
+    """Like an older registry, apply an override only to its own key, but still list it as present."""
+    omit_pod_field(monkeypatch)
+    monkeypatch.setattr("rollbook_registry.naming.state.durable_records.get_overridden_pod", lambda *_: "")
+    monkeypatch.setattr("rollbook_registry.api.http.records.overrides.is_in_effect", lambda *_: True)
+
+
 @pytest.fixture
 async def pod(start):
     registry = await start()
+    registry.core.complete_initial_sync()
     pod = Pod(registry, await registry.client(kind="operator", epoch=1))
     for ip in (PORT["ip"], "::1"):
         report = make_pod_report("uid", ip, ReportedState.READY)
@@ -101,7 +114,8 @@ async def test_doctor_says_that_the_warning_about_a_deregistered_pod_can_be_igno
     pod, monkeypatch, service
 ):
     omit_pod_field(monkeypatch)
-    monkeypatch.setattr("rollbook_cli.services.fetching.MAX_SINGLE_REQUESTS", 0)
+    monkeypatch.setattr("rollbook_cli.services.fetching.MAX_SINGLE_REQUESTS", 1)
+    await pod.store_old_override(service="absent")
     await pod.add_register_annotation()
     await pod.store_old_override(service=service, owner="other")
     finding = await pod.diagnose()
@@ -111,8 +125,7 @@ async def test_doctor_says_that_the_warning_about_a_deregistered_pod_can_be_igno
 
 @pytest.mark.parametrize("command", [("online",), ("override", "set", "--enabled")])
 async def test_enabling_warns_if_an_older_registry_keeps_an_override(pod, monkeypatch, command):
-    omit_pod_field(monkeypatch)
-    monkeypatch.setattr("rollbook_registry.naming.state.durable_records.get_overridden_pod", lambda *_: "")
+    ignore_earlier_keys(monkeypatch)
     await pod.add_register_annotation()
     await pod.store_old_override(cluster="east", owner="uid")
     assert "127.0.0.1:80:east:uid remains" in (await pod.run(*command, "orders", "uid", *SCOPE)).stderr
@@ -173,7 +186,37 @@ async def test_doctor_accepts_the_overrides_of_virtual_machines_and_absent_insta
 
 async def test_apply_reports_a_competing_override_at_the_other_address_of_a_dual_stack_pod(pod):
     await pod.store_old_override(ip="::1", owner="uid")
-    spec = {"namespace": "shop", "group": "eu", "service": "orders", "instance": "127.0.0.1:80", "weight": 2}
-    manifest = {"apiVersion": "rollbook.io/v1alpha1", "kind": "InstanceOverride", "metadata": {"name": "a"}}
-    result = await pod.run("apply", "-f", "-", text=json.dumps(manifest | {"spec": spec}))
+    result = await pod.run_with_manifest("apply", instance="127.0.0.1:80", weight=2)
     assert "also has an override under [::1]:80" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("key", "status", "message"),
+    [
+        ("east:uid", 1, "spec.instance to 127.0.0.1:80:DEFAULT:uid"),
+        ("DEFAULT", 1, "spec.instance to 127.0.0.1:80:DEFAULT:uid"),
+        ("DEFAULT:other", 0, "has no effect yet"),
+        ("DEFAULT:uid", 0, ""),
+    ],
+)
+async def test_apply_and_diff_report_a_key_that_an_older_registry_ignores(
+    pod, monkeypatch, key, status, message
+):
+    ignore_earlier_keys(monkeypatch)
+    await pod.add_register_annotation()
+    for command in (["apply"], ["apply", "--dry-run"], ["diff"]):
+        result = await pod.run_with_manifest(*command, instance=f"127.0.0.1:80:{key}", weight=2)
+        assert result.exit_code == status
+        assert message in result.stderr if message else not result.stderr
+    assert pod.list_instances()[0].weight == (1 if message else 2)
+
+
+@pytest.mark.parametrize("limit", [1, 50], ids=["bulk request", "single requests"])
+async def test_doctor_and_apply_warn_that_the_initial_sync_is_in_progress(start, monkeypatch, limit):
+    monkeypatch.setattr("rollbook_cli.services.fetching.MAX_SINGLE_REQUESTS", limit)
+    pod = Pod(await start(remove_after=600), None)
+    for service in ("orders", "stock"):
+        result = await pod.run_with_manifest("apply", service=service, instance="127.0.0.1:80", weight=2)
+        assert "initial sync" in result.stderr
+    finding = await pod.diagnose()
+    assert (finding["level"], "initial sync" in finding["detail"]) == ("warning", True)

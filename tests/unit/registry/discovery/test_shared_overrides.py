@@ -67,9 +67,21 @@ def describe(registry):
     return instance.enabled, instance.weight
 
 
-def take_offline_elsewhere(etcd):
-    key, value = RECORD_CODEC.encode_record(OverrideChange(EARLIER, Override(enabled=False)))
+def take_offline_elsewhere(etcd, reason=""):
+    key, value = RECORD_CODEC.encode_record(OverrideChange(EARLIER, Override(enabled=False, reason=reason)))
     etcd[0].commit({f"/rollbook/{key}".encode(): value})
+
+
+async def send_while_lagging(etcd, registry, method, route, **options):
+    """Send a request before the registry has seen an offline override, and return the status."""
+    etcd[0].watches_stalled = True
+    take_offline_elsewhere(etcd)
+    requests = len(etcd[0].asked)
+    response = asyncio.create_task(registry.request(method, INSTANCE + route, **options))
+    await until(lambda: len(etcd[0].asked) > requests + 1 or response.done())
+    etcd[0].watches_stalled = False
+    etcd[0].wake_watches()
+    return (await response)[0]
 
 
 def list_stored_overrides(etcd):
@@ -86,29 +98,50 @@ def list_stored_overrides(etcd):
     ],
 )
 async def test_lagging_replica_replaces_or_deletes_the_override(etcd, registry, method, route, body):
-    etcd[0].watches_stalled = True
-    take_offline_elsewhere(etcd)
-    requests = len(etcd[0].asked)
-    response = asyncio.create_task(registry.request(method, INSTANCE + route, data=body))
-    await until(lambda: len(etcd[0].asked) > requests or response.done())
-    etcd[0].watches_stalled = False
-    etcd[0].wake_watches()
-    assert (await response)[0] < 300
+    assert await send_while_lagging(etcd, registry, method, route, data=body) < 300
     assert [b'"enabled":true' in each for each in list_stored_overrides(etcd)] == ([True] if body else [])
 
 
-async def test_only_one_conditional_write_replaces_the_override(etcd, registry):
-    async def write(etag):
-        headers = {"If-Match": etag}
-        return (await registry.request("PUT", path, data=b'{"weight": 2}', headers=headers))[0]
+async def test_lagging_replica_brings_a_pod_online_if_its_own_key_also_has_an_override(etcd, registry):
+    await registry.request("PUT", f"{INSTANCE}/override", json={"weight": 2})
+    assert await send_while_lagging(etcd, registry, "POST", "/online") == 204
+    assert (describe(registry), len(list_stored_overrides(etcd))) == ((True, 2), 1)
 
-    path = f"{INSTANCE}/override"
+
+@pytest.mark.parametrize("key", ["west:pod", "north:pod"])
+@pytest.mark.parametrize(("method", "body"), [("PUT", {"enabled": True}), ("DELETE", None)])
+async def test_etag_stops_matching_when_a_second_override_is_added(etcd, registry, run, method, body, key):
+    await run("apply", "-f", "-", text=make_manifest(key, enabled=False))
+    headers = {"If-Match": (await registry.request("GET", f"{INSTANCE}/override"))[2]["ETag"]}
+    assert await send_while_lagging(etcd, registry, method, "/override", json=body, headers=headers) == 412
+    assert len(list_stored_overrides(etcd)) == 2
+
+
+@pytest.mark.parametrize("cluster", ["west", "east", "north"])
+async def test_only_one_conditional_write_replaces_the_override(etcd, registry, cluster):
+    async def write(path, etag):
+        return (await registry.request("PUT", path, json={"weight": 2}, headers={"If-Match": etag}))[0]
+
+    paths = [f"{INSTANCE}/override", f"{INSTANCE.replace('west', cluster)}/override"]
     take_offline_elsewhere(etcd)
     await until(lambda: registry.catalog.durable_records.overrides)
-    etag = (await registry.request("GET", path))[2]["ETag"]
-    assert await write('"outdated"') == 412
-    assert sorted(await asyncio.gather(write(etag), write(etag))) == [200, 412]
+    etags = [(await registry.request("GET", path))[2]["ETag"] for path in paths]
+    assert await write(paths[0], '"outdated"') == 412
+    assert sorted(await asyncio.gather(*map(write, paths, etags))) == [200, 412]
     assert len(list_stored_overrides(etcd)) == 1
+
+
+@pytest.mark.parametrize(
+    ("method", "route", "body"),
+    [("POST", "/online", None), ("PUT", "/override", {"enabled": True}), ("DELETE", "/override", None)],
+)
+async def test_all_keys_change_in_one_transaction(etcd, registry, run, method, route, body):
+    for key in ("east:pod", "west:pod", "north:pod"):
+        await run("apply", "-f", "-", text=make_manifest(key, enabled=False))
+    headers = {"If-Match": (await registry.request("GET", f"{INSTANCE}/override"))[2]["ETag"]}
+    revision = etcd[0].revision
+    await registry.request(method, INSTANCE + route, json=body, headers=headers)
+    assert (describe(registry), etcd[0].revision) == ((True, 1), revision + 1)
 
 
 async def test_prune_keeps_the_override_when_the_key_in_a_manifest_changes(etcd, registry, run):
@@ -157,13 +190,13 @@ async def test_apply_and_diff_fail_while_another_override_takes_precedence(run, 
             output = await run(*command, "-f", "-", text=text, status=status)
             assert ("does not take full effect" in output) == bool(status)
         if status:
-            await run("override", "delete", "orders", "127.0.0.7:80:west:pod")
+            await run(*output.split("`")[1].split()[1:])
 
 
 async def test_overrides_under_several_keys_are_applied_and_deleted_together(etcd, registry, run):
     for weight in (8, 9):
         text = "\n---\n".join(make_manifest(key, weight=weight) for key in ("east:pod", "west:pod"))
-        assert (await run("apply", "-f", "-", text=f"---\n{text}")).count("may not take full effect") == 2
+        assert (await run("apply", "-f", "-", text=f"---\n{text}")).count("Keep only one manifest") == 2
         assert describe(registry) == (True, weight)
     await run("apply", "-f", "-", text=make_manifest("north:pod", weight=5), status=1)
     await run("override", "delete", "orders", "pod")
@@ -221,3 +254,17 @@ async def test_contention_does_not_fail_unconditional_writes(etcd, registry):
     writes = (registry.request("PUT", f"{INSTANCE}/override", json={"weight": n}) for n in range(40))
     assert {status for status, _, _ in await asyncio.gather(*writes)} == {200}
     assert (describe(registry)[0], len(list_stored_overrides(etcd))) == (True, 1)
+
+
+@pytest.mark.parametrize(("method", "body"), [("PUT", {"weight": 2}), ("DELETE", None)])
+async def test_contention_never_deletes_an_unseen_override_of_another_key(
+    etcd, registry, monkeypatch, method, body
+):
+    def change_and_commit(request, commit=etcd[0]._txn):
+        take_offline_elsewhere(etcd, reason=str(etcd[0].revision))
+        return commit(request)
+
+    take_offline_elsewhere(etcd)
+    monkeypatch.setattr(etcd[0], "_txn", change_and_commit)
+    assert (await registry.request(method, f"{INSTANCE}/override", json=body))[0] == 409
+    assert describe(registry) == (False, 1)
