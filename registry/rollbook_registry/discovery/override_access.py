@@ -11,9 +11,9 @@ from rollbook.model.identifiers import unmap_ipv4
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.state.effective_overrides import (
-    combine_overrides,
     find_counterpart_owner,
     find_counterparts,
+    find_override_to_edit,
 )
 from rollbook_registry.naming.state.pod_ownership import (
     NO_POD,
@@ -52,8 +52,10 @@ class OverrideAccess:
         is_from_pod = identity.role in {Role.POD, Role.NACOS_ANONYMOUS} and self.pod != NO_POD
         client_pod = self.pod if is_from_pod else ""
         self.counterparts = find_counterparts(catalog.groups, catalog.durable_records, ref, pod=client_pod)
-        own = select_override(catalog.groups, ref, stored, pod=client_pod)
-        self.current = combine_overrides(own, self.counterparts)
+        self._own = select_override(catalog.groups, ref, stored, pod=client_pod)
+        self.current = find_override_to_edit(
+            catalog.groups, catalog.durable_records, ref, stored, pod=client_pod
+        )
 
     def _choose_pod(self) -> str:
         identity, groups, ref = self._identity, self._groups, self._ref
@@ -75,7 +77,8 @@ class OverrideAccess:
             # Users cannot change an instance that the operator or a sidecar registered. The application's
             # instance shares its override, so the same restriction applies.
             permissions.check_can_act_for_owner(identity, find_counterpart_owner(self._groups, ref))
-        for each in (self.current, *self.counterparts.values()):
+        # `current` can come from another key, so also check the override that this write replaces.
+        for each in (self.current, self._own, *self.counterparts.values()):
             permissions.check_can_change_override(
                 identity, ref, each, service_roles=service_roles, only_enabled=only_enabled
             )

@@ -30,10 +30,27 @@ if TYPE_CHECKING:
 def find_override(groups: EntryGroups, records: DurableRecords, ref: EntryRef) -> Override | None:
     """Return the override that is in effect for an instance, which can differ from the stored override."""
     own = select_override(groups, ref, records.overrides.get(ref))
-    return combine_overrides(own, find_counterparts(groups, records, ref))
+    return _combine_overrides(own, find_counterparts(groups, records, ref))
 
 
-def combine_overrides(own: Override | None, counterparts: dict[EntryRef, Override]) -> Override | None:
+def find_override_to_edit(
+    groups: EntryGroups, records: DurableRecords, ref: EntryRef, stored: Override | None, *, pod: str = ""
+) -> Override | None:
+    """Return the override that an edit through ``ref`` starts from. See `select_override` for ``pod``.
+
+    An edit can replace all of the port's overrides, so it must start from the values in effect, even if
+    ``ref`` is an earlier key.
+    """
+    counterparts = find_counterparts(groups, records, ref, pod=pod)
+    if counterparts and not _is_listed(groups, ref):
+        for other in sorted(counterparts, key=lambda each: each.key):
+            listed = _find_overridden_instance(groups, records, other)
+            if listed is not None and _are_counterparts(groups, ref.owner or listed.owner, ref, listed):
+                return _combine_overrides(find_override(groups, records, listed), counterparts)
+    return _combine_overrides(select_override(groups, ref, stored, pod=pod), counterparts)
+
+
+def _combine_overrides(own: Override | None, counterparts: dict[EntryRef, Override]) -> Override | None:
     if not counterparts:
         return own
     chosen = own or counterparts[max(counterparts, key=lambda other: (counterparts[other].at, other.key))]
@@ -119,11 +136,13 @@ def list_counterpart_groups(groups: EntryGroups, ref: EntryRef, override: Overri
 
 def is_in_effect(groups: EntryGroups, records: DurableRecords, ref: EntryRef) -> bool:
     """Return whether a stored override applies to an instance that is in its service's instance list."""
+    return _find_overridden_instance(groups, records, ref) is not None
+
+
+def _find_overridden_instance(groups: EntryGroups, records: DurableRecords, ref: EntryRef) -> EntryRef | None:
     stored = records.overrides.get(ref)
     if _is_listed(groups, ref) and select_override(groups, ref, stored):
-        return True
-    return any(
-        ref in find_counterparts(groups, records, instance_ref(one.service, one.instance))
-        for group in filter(None, map(groups.get, list_counterpart_groups(groups, ref, stored)))
-        for one in group.listed
-    )
+        return ref
+    nearby = filter(None, map(groups.get, list_counterpart_groups(groups, ref, stored)))
+    listed = (instance_ref(one.service, one.instance) for group in nearby for one in group.listed)
+    return next((each for each in listed if ref in find_counterparts(groups, records, each)), None)

@@ -21,7 +21,7 @@ from rollbook_registry.api.http.serving.service_access import find_service_filte
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.record_creators import get_override_author
-from rollbook_registry.naming.state.effective_overrides import is_in_effect
+from rollbook_registry.naming.state.effective_overrides import find_override_to_edit, is_in_effect
 from rollbook_registry.naming.state.pod_ownership import get_overridden_pod
 from rollbook_registry.storage.core.preconditions import compute_etag
 
@@ -146,8 +146,9 @@ class OverridesApi:
     async def get_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get an instance's override.
 
-        If this key has no override, the response contains the override under another key of the same pod and
-        port. Values that were set for a previous pod at this address are omitted.
+        If several keys of a pod's port share an override, the response contains the values in effect for the
+        current key. Values that were set for a previous pod at this address are omitted. To see what is
+        stored under each key, use `GET /overrides`.
         """
         self._record_service.check_records_known()
         ref = parameters.build_instance_ref(values)
@@ -169,7 +170,8 @@ class OverridesApi:
 
         A pod's port can have overrides under several keys, and it stays offline while any of them disables
         it. By default, this request replaces all of them. To check and change only the override under this
-        key, send `If-None-Match: *`, or send this key's ETag from `GET /overrides` in `If-Match`.
+        key, send `If-None-Match: *`, or send this key's ETag from `GET /overrides` in `If-Match`. The
+        response contains the values in effect, which can then differ from the values that you sent.
         """
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_service(request, "override an instance", ref.service_key, ref.owner)
@@ -230,8 +232,9 @@ class OverridesApi:
         return find_listed_instance(self._registry.catalog, ref)
 
     def _make_override_response(self, ref: EntryRef, *, with_author: bool = True) -> web.Response:
-        effective = self._registry.catalog.find_override(ref)
-        source = self._override_writer.find_etag_source(ref, self._records.overrides.get(ref))
+        stored = self._records.overrides.get(ref)
+        effective = find_override_to_edit(self._registry.catalog.groups, self._records, ref, stored)
+        source = self._override_writer.find_etag_source(ref, stored)
         if source is None:
             raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
         # Omit values that do not apply to the current pod. Otherwise, a client that edits the override would
