@@ -214,8 +214,8 @@ async def set_override(
 @click.option(
     "--exact",
     is_flag=True,
-    help="Delete only the override stored under this exact key. Without this option, IP:PORT:CLUSTER can "
-    "also match IP:PORT:CLUSTER:POD_UID.",
+    help="Delete only the override stored under this exact key. Without this option, the instance's "
+    "current key selects all of its overrides, and IP:PORT:CLUSTER can also match IP:PORT:CLUSTER:POD_UID.",
 )
 async def delete_override(api: ApiClient, service: str, which: str, *, exact: bool) -> None:
     """Delete an override and restore the registered values.
@@ -223,34 +223,40 @@ async def delete_override(api: ApiClient, service: str, which: str, *, exact: bo
     INSTANCE is a pod name, pod UID, address, instance ID or instance key.
 
     If the instance has several overrides, the command deletes all of them. To delete only one, pass --exact
-    and the key that `rollbook override get` shows.
+    and the key that `rollbook override get` shows. If you pass a key that the instance no longer uses, the
+    command deletes only that key's override.
     """
     stored = await _find_overridden_keys(api, service, which)
     present = await find_present_keys(api, service, which)
     if exact or which in present or which in stored:
-        keys = [key for key in stored if key == which]
-    else:
-        # Delete each current key twice. The first request deletes the override under that key, and the second
-        # request deletes the overrides under the port's other keys.
-        keys = [*present, *present, *stored]
-    deleted = set()
-    for key in keys:
+        stored = [key for key in stored if key == which]
+        present = [key for key in present if key == which and not exact]
+
+    async def delete(key: str) -> None:
+        path = f"{instance_url_path(service, key)}/override"
+        headers: dict[str, str] = {}
+        if key in present:
+            # With the ETag of a current key, one request deletes the overrides under all of the port's keys.
+            _, headers = await fetch_for_update(api, path, OverrideShown)
+        await api.send_json("DELETE", path, type(None), headers=headers)
+
+    deleted = []
+    for key in dict.fromkeys([*present, *stored]):
         try:
-            await api.send_json("DELETE", f"{instance_url_path(service, key)}/override", type(None))
+            await retry_if_changed(f"the override of instance {key}", partial(delete, key))
         except RefusedError as error:
             if error.code != "not_found":
                 raise
         else:
-            if key not in deleted:
-                click.echo(f"Override deleted for instance {key} of service {service}")
-            deleted.add(key)
+            click.echo(f"Override deleted for instance {key} of service {service}")
+            deleted.append(key)
     if not deleted:
         await print_hints(api, service)
         raise click.ClickException(
             f"no override found for instance {which} of service {service}. Run `rollbook override get` to "
             "check whether it has been moved to another key or deleted."
         )
-    await warn_of_remaining_overrides(api, service, deleted)
+    await warn_of_remaining_overrides(api, service, deleted, only_offline=False)
 
 
 @click.group("override", cls=GroupWithGlobalOptions, commands=[get_overrides, set_override, delete_override])

@@ -17,9 +17,11 @@ import msgspec
 from rollbook.balance import eligible
 from rollbook.model import ServiceList
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
+from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.traffic_split import REMAINDER, divide_traffic
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.fetching import fetch_overrides, get_service_key
 from rollbook_cli.services.instance_selection import find_current_keys
 from rollbook_cli.services.settings import fetch_settings
@@ -115,28 +117,34 @@ async def warn_if_still_without_traffic(api: ApiClient, service: str, keys: Coll
                 )
 
 
-async def warn_of_remaining_overrides(api: ApiClient, service: str, keys: Collection[str]) -> None:
-    """Warn about offline overrides that remain under the earlier keys of a pod's port.
+async def warn_of_remaining_overrides(
+    api: ApiClient, service: str, keys: Collection[str], *, only_offline: bool = True
+) -> None:
+    """Warn about overrides that remain under the earlier keys of a pod's port.
 
     Such an override survives a request for the current key if the override lacks the pod's UID, or if the
-    registry is too old to track key changes. Deleting an override by its full key also keeps the others.
+    registry is too old to track key changes. Deleting an override with --exact also leaves the port's other
+    overrides in place.
     """
     scope = (api.scope["namespace"], api.scope["group"], service)
     async with _optional_check("whether the instance has other overrides"):
         listed = (await api.fetch_json(service_url_path(service), ServiceList)).instances
         current = {str(i.key) for i in listed}
-        selected = [i for i in listed if i.key in keys]
+        addresses = {(key.ip, key.port) for key in map(parse_instance_key, keys)}
+        selected = [i for i in listed if (i.ip, i.port) in addresses]
         for each in await fetch_overrides(api):
             if get_service_key(each) != scope or each.key in current or (each.pod and not each.present):
                 continue
-            if each.override.enabled is False and find_current_keys(each, selected):
-                command = format_delete_command(each)
+            if (each.override.enabled is False or not only_offline) and find_current_keys(each, selected):
                 effect = (
-                    "keeps the pod offline"
+                    "applies to the pod"
                     if each.pod
-                    else "can take the pod offline after a registry upgrade or an annotation change"
+                    else "can apply to the pod after a registry upgrade or an annotation change"
                 )
-                _warn(f"override {each.key} remains and {effect}. To delete it, run `{command}`.")
+                _warn(
+                    f"override {each.key} ({format_override(each.override)}) remains and {effect}. To delete "
+                    f"it, run `{format_delete_command(each)}`."
+                )
 
 
 def format_delete_command(override: OverrideListed) -> str:

@@ -128,7 +128,7 @@ async def test_enabling_warns_if_an_older_registry_keeps_an_override(pod, monkey
     ignore_earlier_keys(monkeypatch)
     await pod.add_register_annotation()
     await pod.store_old_override(cluster="east", owner="uid")
-    assert "127.0.0.1:80:east:uid remains" in (await pod.run(*command, "orders", "uid", *SCOPE)).stderr
+    assert "override 127.0.0.1:80:east:uid" in (await pod.run(*command, "orders", "uid", *SCOPE)).stderr
 
 
 async def test_suggested_delete_command_keeps_an_override_that_has_moved_to_a_longer_key(pod):
@@ -220,3 +220,18 @@ async def test_doctor_and_apply_warn_that_the_initial_sync_is_in_progress(start,
         assert "initial sync" in result.stderr
     finding = await pod.diagnose()
     assert (finding["level"], "initial sync" in finding["detail"]) == ("warning", True)
+
+
+async def test_apply_fails_if_competing_overrides_use_the_unlisted_address_of_a_dual_stack_pod(pod):
+    for cluster, weight, status in (("east", 2, 0), ("west", 3, 0), ("east", 2, 1)):
+        result = await pod.run_with_manifest("apply", instance=f"[::1]:80:{cluster}:uid", weight=weight)
+        assert (result.exit_code, pod.list_instances()[0].weight != weight) == (status, bool(status))
+
+
+async def test_editing_through_an_earlier_key_keeps_an_instance_in_a_second_cluster_offline(pod):
+    (await pod.registry.client()).put(Entry(**PORT, cluster="west"))
+    await until(lambda: len(pod.list_instances()) == 2)
+    await pod.run("offline", "orders", "127.0.0.1:80:west", *SCOPE)
+    for key in ("127.0.0.1:80:DEFAULT", "127.0.0.1:80:east:uid"):
+        await pod.run("override", "set", "--absent", "orders", key, "--weight", "3", *SCOPE)
+    assert [(i.enabled, i.weight) for i in pod.list_instances() if i.cluster == "west"] == [(False, 3)]

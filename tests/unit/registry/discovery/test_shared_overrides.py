@@ -216,13 +216,37 @@ async def test_offline_reports_an_override_that_matches_no_instance(registry, ru
     assert ("no registered instance matches" in output) == describe(registry)[0] != applies
 
 
-async def test_override_delete_with_a_full_key_deletes_only_that_override(etcd, registry, run):
-    take_offline_elsewhere(etcd)
+@pytest.mark.parametrize(
+    ("arguments", "weight"),
+    [("pod", 1), ("127.0.0.7:80:west:pod", 1), ("127.0.0.7:80:west:pod --exact", 0), (EARLIER.key, 9)],
+)
+async def test_override_delete_removes_the_selected_overrides_atomically(
+    etcd, registry, run, arguments, weight
+):
+    await run("apply", "-f", "-", text=make_manifest("east:pod", weight=0))
     await run("apply", "-f", "-", text=make_manifest("west:pod", weight=9))
-    for status in (0, 1):
-        output = await run("override", "delete", "orders", "127.0.0.7:80:west:pod", status=status)
-        assert status or f"{EARLIER.key} remains and keeps the pod offline" in output
-        assert describe(registry) == (False, 1)
+    revision = etcd[0].revision
+    output = await run("override", "delete", "orders", *arguments.split())
+    assert (f"--exact orders {EARLIER.key}" in output) == (weight == 0)
+    await run("override", "delete", "orders", *arguments.split(), status=1)
+    assert (describe(registry), etcd[0].revision) == ((True, weight), revision + 1)
+
+
+@pytest.mark.parametrize("command", [("offline",), ("override", "set", "--disabled")])
+@pytest.mark.parametrize("clusters", [("east", "west"), ("east", "north"), ("west", "north")])
+async def test_editing_through_an_earlier_key_keeps_the_values_in_effect(registry, run, command, clusters):
+    for weight, cluster in enumerate(clusters, 2):
+        path = f"{INSTANCE.replace('west', cluster)}/override"
+        await registry.request("PUT", path, json={"weight": weight}, headers={"If-None-Match": "*"})
+    _, weight = describe(registry)
+    await run(*command, "--absent", "orders", EARLIER.key)
+    assert describe(registry) == (False, weight)
+
+
+async def test_deleting_an_earlier_key_warns_of_another_earlier_key(etcd, run):
+    take_offline_elsewhere(etcd)
+    await run("apply", "-f", "-", text=make_manifest("north:pod", enabled=False))
+    assert EARLIER.key in await run("override", "delete", "orders", "127.0.0.7:80:north:pod")
 
 
 async def test_pruning_leaves_exactly_the_overrides_in_the_manifests(registry, run):
