@@ -255,6 +255,7 @@ async def delete_override(api: ApiClient, service: str, which: str, *, exact: bo
         raise click.ClickException(
             f"no override found for instance {which} of service {service}. Run `rollbook override get` to "
             "check whether it has been moved to another key or deleted."
+            + (" With --exact, INSTANCE must be a full instance key." if exact else "")
         )
     await warn_of_remaining_overrides(api, service, deleted, only_offline=False)
 

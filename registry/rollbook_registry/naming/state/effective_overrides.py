@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_registry.naming.model.merge import ListedInstance, group_key
 from rollbook_registry.naming.model.overrides import apply_override, instance_ref
 from rollbook_registry.naming.state.pod_ownership import find_current_pod, get_overridden_pod, select_override
@@ -54,9 +55,12 @@ def _combine_overrides(own: Override | None, counterparts: dict[EntryRef, Overri
     if not counterparts:
         return own
     chosen = own or counterparts[max(counterparts, key=lambda other: (counterparts[other].at, other.key))]
-    if any(each.enabled is False for each in counterparts.values()):
-        return msgspec.structs.replace(chosen, enabled=False)
-    return chosen
+    offline_reasons = {each.reason for each in counterparts.values() if each.enabled is False}
+    if not offline_reasons:
+        return chosen
+    # Never copy the reason that marks a Nacos update, because it affects permissions and expiration.
+    reason = chosen.reason or max(offline_reasons - {NACOS_OVERRIDE_REASON}, default="")
+    return msgspec.structs.replace(chosen, enabled=False, reason=reason)
 
 
 def apply_overrides(groups: EntryGroups, records: DurableRecords, listed: ListedInstances) -> ListedInstances:

@@ -13,7 +13,7 @@ from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 
 from rollbook.model import Entry, EntryRef
-from rollbook.model.records import Override
+from rollbook.model.records import NACOS_OVERRIDE_REASON, Override
 from rollbook_cli.commands import main
 from rollbook_registry.console.framework.rendering import make_instance_url
 from rollbook_registry.naming.model.record_kinds import OverrideChange
@@ -247,6 +247,15 @@ async def test_deleting_an_earlier_key_warns_of_another_earlier_key(etcd, run):
     take_offline_elsewhere(etcd)
     await run("apply", "-f", "-", text=make_manifest("north:pod", enabled=False))
     assert EARLIER.key in await run("override", "delete", "orders", "127.0.0.7:80:north:pod")
+
+
+@pytest.mark.parametrize(("reason", "expected"), [("leak", "leak"), (NACOS_OVERRIDE_REASON, "")])
+async def test_editing_keeps_the_offline_reason_of_another_key(etcd, registry, run, reason, expected):
+    take_offline_elsewhere(etcd, reason)
+    await run("apply", "-f", "-", text=make_manifest("west:pod", weight=3))
+    await run("override", "set", "orders", "pod", "--weight", "7")
+    (stored,) = registry.catalog.durable_records.overrides.values()
+    assert (stored.enabled, stored.weight, stored.reason) == (False, 7, expected)
 
 
 async def test_pruning_leaves_exactly_the_overrides_in_the_manifests(registry, run):
