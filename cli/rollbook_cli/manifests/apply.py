@@ -142,7 +142,7 @@ def _summarize(total: int, changed: int, verb: str) -> str:
 async def print_differences(api: ApiClient, files: Sequence[str]) -> bool:
     """Print a diff between the registry and the manifests, and return whether they differ.
 
-    They also differ if an override in the manifests does not take effect on its pod.
+    They also differ if `check_override_effects` reports an error.
     """
     wanted = read_manifests(files, **api.scope).records
     changes = await plan_changes(api, wanted, frozenset())
