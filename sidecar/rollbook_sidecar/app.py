@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from rollbook_sidecar.configs.assembly import ConfigService
     from rollbook_sidecar.configs.mounted_files import ConfigFiles
     from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances
+    from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup
     from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
@@ -102,6 +103,7 @@ class Sidecar:
             create_picker=self._create_picker,
         )
         self._nacos_instances = self._create_nacos_instances() if settings.nacos_client else None
+        self._nacos_startup: NacosStartup | None = None
         self.drain = Drain(
             self.client,
             self.registrar,
@@ -178,9 +180,12 @@ class Sidecar:
                 yield
 
     async def _open_nacos_ports(self, stack: contextlib.AsyncExitStack) -> None:
-        from rollbook_sidecar.nacos_relay import NacosRelay  # noqa: PLC0415  # saves memory
+        from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup  # noqa: PLC0415  # saves memory
+        from rollbook_sidecar.nacos_relay import NacosRelay  # noqa: PLC0415
 
-        relay = NacosRelay(self.settings, token=self._token, tls=self._tls)
+        self._nacos_startup = NacosStartup(self.settings.cache_dir)
+        self._nacos_startup.restore_state()
+        relay = NacosRelay(self.settings, self._nacos_startup, token=self._token, tls=self._tls)
         await stack.enter_async_context(relay.listening())
 
     async def _open_xds_port(self, stack: contextlib.AsyncExitStack) -> str:
@@ -234,6 +239,7 @@ class Sidecar:
             self.drain,
             is_serving=lambda: self.lookup_port > 0,
             get_waiting_reason=self._get_waiting_reason,
+            check_registry=self._check_registry,
             secret=settings.drain_secret,
             render_metrics=self.metrics.respond_with_metrics if settings.hooks_metrics else None,
         )
@@ -292,6 +298,9 @@ class Sidecar:
 
     def _get_waiting_reason(self) -> str:
         return self._config_files.waiting_for if self._config_files is not None else ""
+
+    def _check_registry(self) -> str:
+        return self._nacos_startup.check_registry(self.cache.connection_error) if self._nacos_startup else ""
 
     @property
     def _config_files(self) -> ConfigFiles | None:

@@ -1,7 +1,7 @@
 """Relays the application's Nacos connections from loopback to the registry, with the pod's credentials.
 
-The relay copies bytes and does not understand the Nacos protocols. Its own protocol is described in
-``rollbook_common.net.nacos_relay``.
+The relay copies bytes and does not parse the Nacos protocols, although it searches them for the application's
+registration. Its own protocol is described in ``rollbook_common.net.nacos_relay``.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import contextlib
 import errno
 import functools
 import random
+import re
 import time
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
@@ -22,6 +23,7 @@ from rollbook import timeouts
 from rollbook.net import websocket
 from rollbook.net.registry_address import make_authorization_header, parse_session_url
 from rollbook.protocol import CLIENT_HEADER
+from rollbook_common.kubernetes.interrupted_starts import PERIODS_FIELD, format_periods
 from rollbook_common.net import nacos_relay as relay
 from rollbook_common.program.log_throttle import LogThrottle
 
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from rollbook.net.websocket import ClientWebSocket
+    from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup
     from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
@@ -40,7 +43,16 @@ MAX_CONNECTIONS: Final = 128
 TOKEN_CHECK_INTERVAL: Final = 5.0
 """Seconds between checks for a renewed token. The kubelet renews a token minutes before it expires."""
 
+SLOW_CONNECTION_TIME: Final = 2.0
+"""A slower connection interrupts the application, whose client gives up on a request after 3 seconds."""
+
 _TLS_HANDSHAKE_START: Final = b"\x16\x03"
+
+_REGISTRATION: Final = re.compile(rb"InstanceRequest|SubscribeServiceRequest|/ns/instance")
+"""Matches the gRPC and HTTP requests that register or subscribe, since a caller may never register.
+
+Spring and Dubbo send these requests only after they have read their configurations.
+"""
 
 _OLD_REGISTRY: Final = (
     "the registry is too old to accept relayed Nacos connections; upgrade it to the version of this sidecar"
@@ -58,6 +70,7 @@ class NacosRelay:
     def __init__(
         self,
         settings: SidecarSettings,
+        startup: NacosStartup,
         *,
         token: Callable[[], str] | None,
         tls: Callable[[], ssl.SSLContext] | None,
@@ -70,6 +83,7 @@ class NacosRelay:
             parse_session_url(address).removesuffix("/session") + relay.RELAY_PATH
             for address in settings.registry
         ]
+        self._startup = startup
         self._token = token
         self._tls = tls
         frameworks = {
@@ -87,9 +101,9 @@ class NacosRelay:
             stack.push_async_callback(self._abort_connections)
             for port, subprotocol in self._subprotocols.items():
                 accept = functools.partial(self._accept_connection, subprotocol)
-                # Also listen on ::1, because some clients resolve localhost only to that address. Not every
-                # pod has IPv6, so a failure there is ignored unless the port is in use.
-                for host in (relay.RELAY_HOST, "::1"):
+                # Also listen on ::1, because some clients resolve localhost only to that address. Only the
+                # first address exists everywhere, so other failures are ignored unless the port is in use.
+                for host in (relay.RELAY_HOST, relay.SECOND_RELAY_HOST, "::1"):
                     try:
                         stack.callback((await asyncio.start_server(accept, host, port)).close)
                     except OSError as error:
@@ -110,6 +124,7 @@ class NacosRelay:
     ) -> None:
         if len(self._connections) >= MAX_CONNECTIONS:
             self._log_failure(f"the application has reached the limit of {MAX_CONNECTIONS} connections")
+            self._startup.note_interruption()
             writer.close()
             return
         task = asyncio.create_task(self._relay_connection(subprotocol, reader, writer), name="rollbook-relay")
@@ -120,6 +135,7 @@ class NacosRelay:
         self, subprotocol: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         with contextlib.closing(writer):
+            accepted_at = time.monotonic()
             try:
                 authorization = self._read_authorization()
                 async with asyncio.timeout(timeouts.CONNECT_TIMEOUT):
@@ -127,9 +143,12 @@ class NacosRelay:
             except (OSError, ValueError) as error:
                 reason = _explain_failure(error)
                 self._log_failure(reason)
+                self._startup.note_interruption()
                 if subprotocol == relay.HTTP_SUBPROTOCOL:
                     await _respond_unavailable(reader, writer, reason)
                 return
+            if time.monotonic() - accepted_at > SLOW_CONNECTION_TIME:
+                self._startup.note_interruption()
             copies = [
                 asyncio.create_task(self._copy_to_registry(reader, registry)),
                 asyncio.create_task(_copy_to_application(registry, writer)),
@@ -137,6 +156,10 @@ class NacosRelay:
             renewal = asyncio.create_task(self._send_renewed_tokens(registry, authorization))
             try:
                 await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
+                # The registry routinely closes idle HTTP connections, but a gRPC connection is meant to last.
+                is_application_connected = not reader.at_eof() and reader.exception() is None
+                if subprotocol == relay.GRPC_SUBPROTOCOL and is_application_connected:
+                    self._startup.note_interruption()
             finally:
                 for task in (*copies, renewal):
                     task.cancel()
@@ -150,6 +173,8 @@ class NacosRelay:
     async def _connect(self, subprotocol: str, authorization: str) -> ClientWebSocket:
         """Try each registry address once. Nacos clients already retry, so more attempts only add load."""
         headers = {CLIENT_HEADER: f"{self._description}&uptime={time.monotonic() - self._started_at:.3f}"}
+        if periods := self._startup.interrupted_periods:
+            headers[CLIENT_HEADER] += f"&{PERIODS_FIELD}={format_periods(periods)}"
         if authorization:
             headers["Authorization"] = authorization
         # Shuffle the addresses to spread the load, and so that an unresponsive one is not always tried first.
@@ -173,7 +198,11 @@ class NacosRelay:
         if data.startswith(_TLS_HANDSHAKE_START):
             self._log_failure("the application uses TLS; remove its TLS options, because the relay adds TLS")
             return
+        has_registered = False
         while data:
+            if not has_registered and _REGISTRATION.search(data):
+                has_registered = True
+                self._startup.note_registration()
             await registry.send_websocket_message(data)
             data = await _read_chunk(reader)
         await registry.send_websocket_message(relay.APPLICATION_CLOSED)

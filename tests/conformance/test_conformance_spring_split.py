@@ -14,7 +14,7 @@ from tests.support.kubernetes.rollbook_processes import Sidecar
 from tests.support.network.ports import free_port
 from tests.support.sidecar.proxy_peers import Backend, answer
 
-from rollbook_operator.core.spring_cache import CACHE_VARIABLE, RIBBON_VARIABLE
+from rollbook_operator.core.spring_variables import CACHE_VARIABLE, RIBBON_VARIABLE
 from sdks import Sdk
 from sdks.registry_process import free_port_pair
 

@@ -11,6 +11,7 @@ import struct
 import time
 
 import aiohttp
+import msgspec
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
@@ -28,6 +29,7 @@ from tests.support.network.ports import free_port
 from tests.support.registry.servers import until
 
 from rollbook.protocol import GonePod, PodHealth
+from rollbook_common.api.nacos_clients import ConnectionProblem
 from rollbook_common.kubernetes.pod_report_format import (
     RELAY_DOWN,
     ReportedState,
@@ -381,7 +383,7 @@ async def test_a_denial_names_what_would_grant_access(scene):
     async def remedy():
         return (await scene.problems())[0]["remedy"]
 
-    await scene.start()
+    await scene.start(kubernetes_namespaces=())
     await scene.report_pod()
     client = await scene.connect()
     await ask_about_config(client, "ConfigQueryRequest", tenant="bank")
@@ -393,8 +395,53 @@ async def test_a_denial_names_what_would_grant_access(scene):
     assert all(text in denial for text in ("read bank/", "write bank/G/a"))
     await ask_about_config(client, "ConfigPublishRequest", "greeter", "0a" * 16, content="a")
     assert (await remedy()).endswith("--write 'shop/*/greeter'")
+
+
+@pytest.mark.parametrize("is_dubbo", [True, False])
+async def test_a_pod_outside_its_namespaces_is_told_only_the_missing_rule(scene, is_dubbo):
+    await scene.start(variables={"NACOS_DUBBO": str(is_dubbo).lower()})
+    client = await scene.connect()
+    await ask_about_config(client, "ConfigQueryRequest", "dubbo.properties", "dubbo", "")
+    (first,) = await scene.problems()
+    assert first["remedy"].startswith(
+        'To grant access, append "shop=public/*" to the chart value kubernetesN'
+    )
+    if is_dubbo:
+        await ask_about_config(client, "ConfigPublishRequest", "shop.Greeter", "mapping", "", content="a")
+    await register(client, namespace="public")
+    (last,) = await scene.problems()
+    assert (last["remedy"], "role" in last["remedy"]) == (first["remedy"], False)
+
+
+async def test_a_missing_rule_is_named_before_a_role_that_is_also_needed(scene):
+    await scene.start()
+    client = await scene.connect()
+    await ask_about_config(client, "ConfigPublishRequest", tenant="bank", content="a: 1")
     await register(client, namespace="bank")
-    assert '"shop=bank/*" to the chart value kubernetesNamespaces' in await remedy()
+    rule, role = (await scene.problems())[0]["remedy"].splitlines()
+    assert '"shop=bank/*"' in rule
+    assert role.endswith("--write 'bank/DEFAULT_GROUP/*'")
+
+
+async def test_without_rules_the_first_role_for_dubbo_also_covers_its_metadata(scene):
+    await scene.start(variables={"NACOS_DUBBO": "true"}, kubernetes_namespaces=())
+    await ask_about_config(await scene.connect(), "ConfigQueryRequest", "dubbo.properties", "dubbo", "dev")
+    remedy = (await scene.problems())[0]["remedy"]
+    assert remedy.endswith("--read 'dev/*/*' --write 'dev/dubbo/*' --write 'dev/mapping/*'")
+
+
+@pytest.mark.parametrize(
+    ("fields", "advice"),
+    [
+        ({"ip": "orders-1.orders"}, "spring.cloud.nacos.discovery.ip"),
+        ({"kind": "PersistentInstanceRequest"}, "correct the application's settings"),
+    ],
+)
+async def test_no_role_is_suggested_for_a_registration_that_no_role_allows(scene, fields, advice):
+    await scene.start()
+    assert await register(await scene.connect(), **fields) == 403
+    (problem,) = msgspec.convert(await scene.problems(), list[ConnectionProblem])
+    assert (advice in problem.advice, "role" in problem.advice) == (True, False)
 
 
 async def test_disabled_configurations_are_explained_with_the_chart_value(scene):

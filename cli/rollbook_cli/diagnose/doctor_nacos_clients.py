@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 
 def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:
     """Yield a warning for each problem. There is no "ok" finding, because some problems are undetectable."""
+    for start in report.interrupted_starts:
+        yield "warning", f"pod {start.pod}", start.describe(), start.advice
     for problem in report.connection_problems:
         yield "warning", f"pod {problem.pod}", problem.describe(), problem.advice
     for others in report.other_servers:

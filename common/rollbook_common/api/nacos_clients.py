@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 from typing import Final
 
 import msgspec
@@ -13,6 +14,11 @@ CONNECTION_TIME: Final = 60.0
 
 DENIAL_TTL: Final = 600.0
 """Seconds for which a denied request is reported."""
+
+OWN_ADDRESS_ADVICE: Final = (
+    "Remove the setting that overrides the address, such as spring.cloud.nacos.discovery.ip or "
+    "DUBBO_IP_TO_REGISTRY."
+)
 
 
 class InstancePods(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,10 +39,7 @@ class ForeignAddress(msgspec.Struct, frozen=True, kw_only=True):
     def advice(self) -> str:
         if self.persistent:
             return "Deregister the instance, and let the application register an ephemeral one."
-        return (
-            "Remove the setting that overrides the address, such as spring.cloud.nacos.discovery.ip or "
-            "DUBBO_IP_TO_REGISTRY."
-        )
+        return OWN_ADDRESS_ADVICE
 
     def describe(self) -> str:
         if self.persistent:
@@ -60,7 +63,7 @@ class ConnectionProblem(msgspec.Struct, frozen=True, kw_only=True):
         if self.denial:
             return self.remedy or (
                 "If the error names a registry setting, change that setting. Otherwise, correct the "
-                "application's settings or assign a role to the pod's service account."
+                "application's settings."
             )
         return (
             "Check that it has started and uses the address 127.0.0.1:8848 without TLS, and look for "
@@ -92,6 +95,30 @@ class OtherServers(msgspec.Struct, frozen=True, kw_only=True):
         return f"the application still connects to another Nacos server at {self.servers}"
 
 
+class InterruptedStart(msgspec.Struct, frozen=True, kw_only=True):
+    """A pod whose application could not reach the registry while it was starting.
+
+    Attributes:
+        started_at: The Unix time at which the application's container started.
+    """
+
+    uid: str
+    pod: str
+    started_at: int
+
+    @property
+    def advice(self) -> str:
+        namespace, _, name = self.pod.partition("/")
+        return f"Restart the application, for example with: kubectl -n {namespace} delete pod {name}"
+
+    def describe(self) -> str:
+        time = dt.datetime.fromtimestamp(self.started_at, dt.UTC)
+        return (
+            f"the application could not reach the registry during its start at {time:%Y-%m-%d %H:%M:%S} UTC, "
+            "so it may be running with its packaged defaults or with outdated configurations"
+        )
+
+
 class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
     """The Nacos clients that cannot connect, or whose setup can fail calls during a rolling update.
 
@@ -103,6 +130,8 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
         connection_problems: The annotated pods that have not connected, or were denied a request in the last
             10 minutes. Only administrators receive the reason for a denial.
         other_servers: The annotated pods that currently connect to another Nacos server.
+        interrupted_starts: The annotated pods whose running applications could not reach the registry
+            before they registered, and may therefore lack their configurations.
         connected_pods: The UIDs of the pods that have connected. Only replicas exchange this field.
         connected_since: The Unix time since which all connections have been recorded, if that is known.
         missing_replicas: The replicas that did not respond or are too old to report their clients.
@@ -112,6 +141,7 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
     spring_callers: list[EntryRef] = []
     connection_problems: list[ConnectionProblem] = []
     other_servers: list[OtherServers] = []
+    interrupted_starts: list[InterruptedStart] = []
     connected_pods: list[str] = []
     connected_since: float | None = None
     missing_replicas: list[int] = []

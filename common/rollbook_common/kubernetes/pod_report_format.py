@@ -33,6 +33,8 @@ old pod has to wait for it. The value must therefore be less than the default dr
 STATE_KEY: Final = "state"
 CREATED_KEY: Final = "created"
 """Metadata key for the pod's creation time, in whole Unix seconds."""
+STARTED_KEY: Final = "started"
+"""Metadata key for the start times of the application's containers (see ``interrupted_starts``)."""
 RELAY_KEY: Final = "relay"
 """Metadata key for whether the sidecar is up. It is present only if the sidecar relays Nacos connections."""
 RELAY_UP: Final = "up"

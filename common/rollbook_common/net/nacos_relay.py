@@ -24,6 +24,8 @@ MAX_CHUNK_BYTES: Final = 64 * 1024
 MAX_MESSAGE_BYTES: Final = 2 * MAX_CHUNK_BYTES
 
 RELAY_HOST: Final = "127.0.0.1"
+SECOND_RELAY_HOST: Final = "127.0.0.2"
+"""The target of the host aliases in a pod that has its own alias for `RELAY_HOST`."""
 RELAY_PORT: Final = 8848
 GRPC_PORT_OFFSET: Final = 1000
 """Nacos clients derive their gRPC port from the HTTP port."""

@@ -77,6 +77,7 @@ READINESS_GATE: Final = f"{PREFIX}readiness-gate"
 SIDECAR_RESOURCES: Final = f"{PREFIX}sidecar-resources"
 SIDECAR_SETTINGS: Final = f"{PREFIX}sidecar-settings"
 NACOS_CLIENT: Final = f"{PREFIX}nacos-client"
+WAIT_FOR_REGISTRY: Final = f"{PREFIX}wait-for-registry"
 XDS: Final = f"{PREFIX}xds"
 GRPC_PORT: Final = f"{PREFIX}grpc-port"
 CONFIGS: Final = f"{PREFIX}configs"
@@ -176,6 +177,8 @@ class PodConfig:
         sidecar_resources: Quantities keyed by section and resource, such as ``("requests", "cpu")``.
         sidecar_settings: Values of sidecar settings, keyed by field name, that override the chart's.
         nacos_clients: The frameworks through which the application registers itself or calls services.
+        wait_for_registry: Whether a Nacos application's start waits for the registry. If ``None``, it waits
+            unless the pod needs one of its own containers to reach the registry.
         xds: Whether the sidecar serves xDS to the pod's gRPC clients.
         configs: Configurations to mount as files, in the syntax that the sidecar expects.
         configs_path: Mount path of the configuration files in the application's containers.
@@ -208,6 +211,7 @@ class PodConfig:
     sidecar_resources: Mapping[tuple[str, str], str] = dataclasses.field(default_factory=dict)
     sidecar_settings: Mapping[str, str] = dataclasses.field(default_factory=dict)
     nacos_clients: frozenset[str] = frozenset()
+    wait_for_registry: bool | None = None
     xds: bool = False
     configs: tuple[str, ...] = ()
     configs_path: str = DEFAULT_CONFIGS_PATH
@@ -373,6 +377,7 @@ _FORMATS: Final = {
     NACOS_CLIENT: _Format(
         "nacos_clients", parse_nacos_clients, "spring, dubbo, other, or a list such as spring,dubbo"
     ),
+    WAIT_FOR_REGISTRY: _Format("wait_for_registry", _parse_bool, '"true" or "false"'),
     XDS: _Format("xds", _parse_bool, '"true" or "false"'),
     CONFIGS: _Format("configs", _parse_configs, mount_options.ACCEPTED_CONFIG_FILES),
     CONFIGS_PATH: _Format(

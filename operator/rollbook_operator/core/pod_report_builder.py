@@ -10,17 +10,18 @@ import msgspec
 
 from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
-from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_common.kubernetes.pod_report_format import (
     CREATED_KEY,
     RELAY_DOWN,
     RELAY_KEY,
     RELAY_UP,
     SHORT_CACHE_KEY,
+    STARTED_KEY,
     ReportedState,
     make_pod_report,
 )
 from rollbook_common.kubernetes.pods import are_other_gates_open, count_restarts, is_pod_ready, pod_addresses
+from rollbook_operator.core.application_containers import list_application_candidates
 from rollbook_operator.core.pod_annotations import (
     LINGER,
     NACOS_CLIENT,
@@ -28,7 +29,7 @@ from rollbook_operator.core.pod_annotations import (
     parse_nacos_clients,
 )
 from rollbook_operator.core.pod_entries import read_sidecar_environment
-from rollbook_operator.core.spring_cache import has_short_cache
+from rollbook_operator.core.spring_variables import has_short_cache
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -95,31 +96,28 @@ def _is_application_ready(pod: Mapping[str, Any]) -> bool:
     return are_other_gates_open(pod) and required <= {each["name"] for each in statuses if each.get("ready")}
 
 
-def has_readiness_probe(spec: Mapping[str, Any]) -> bool:
-    return any(
-        each.get("readinessProbe") and not is_mesh_proxy(each) for each in spec.get("containers") or []
-    )
-
-
-def needs_default_gate(spec: Mapping[str, Any], config: PodConfig) -> bool:
+def needs_default_gate(metadata: Mapping[str, Any], spec: Mapping[str, Any], config: PodConfig) -> bool:
     """Return whether to add a readiness gate that the pod did not request.
 
     Without a probe or a gate, the pod would become ready as soon as it starts. Kubernetes could then
-    terminate the old pod before the new application has registered.
+    terminate the old pod before the new application has registered. If several containers could be the
+    application, the pod gets the gate unless all of them have a probe.
     """
     is_unspecified = config.readiness_gate is None and not config.register
-    return bool(config.nacos_clients) and is_unspecified and not has_readiness_probe(spec)
+    is_probed = all(each.get("readinessProbe") for each in list_application_candidates(metadata, spec))
+    return bool(config.nacos_clients) and is_unspecified and not is_probed
 
 
 def has_default_gate(pod: Mapping[str, Any]) -> bool:
     config = parse_annotations(pod)
-    return not isinstance(config, list) and needs_default_gate(pod["spec"], config)
+    return not isinstance(config, list) and needs_default_gate(pod["metadata"], pod["spec"], config)
 
 
 def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield an Event reason and note for each setting that can cause calls to fail during a rollout."""
     spec = pod["spec"]
-    if not spec.get("readinessGates") and not has_readiness_probe(spec):
+    candidates = list_application_candidates(pod["metadata"], spec)
+    if not spec.get("readinessGates") and not any(each.get("readinessProbe") for each in candidates):
         yield (
             "NoReadinessProbe",
             "without a readiness probe, the application can receive calls while it starts",
@@ -136,6 +134,19 @@ def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "IncompleteDrain", f"{LINGER} leaves no time to shut down; raise terminationGracePeriodSeconds"
 
 
+def _list_start_times(pod: Mapping[str, Any]) -> Iterator[int]:
+    """Yield when the application's running container started.
+
+    A pod's containers start together, so the main container represents all of them until one restarts.
+    """
+    statuses = {each["name"]: each for each in (pod.get("status") or {}).get("containerStatuses") or ()}
+    for position, container in enumerate(list_application_candidates(pod["metadata"], pod["spec"])):
+        status = statuses.get(container["name"], {})
+        started_at = ((status.get("state") or {}).get("running") or {}).get("startedAt")
+        if started_at and (position == 0 or status.get("restartCount")):
+            yield int(dt.datetime.fromisoformat(started_at).timestamp())
+
+
 def create_pod_reports(pod: Mapping[str, Any], state: ReportedState) -> list[Entry]:
     metadata = pod["metadata"]
     details = {CREATED_KEY: str(int(read_timestamp(pod, "creationTimestamp")))}
@@ -148,6 +159,7 @@ def create_pod_reports(pod: Mapping[str, Any], state: ReportedState) -> list[Ent
         statuses = (pod.get("status") or {}).get("initContainerStatuses") or ()
         is_down = any(each["name"] == SIDECAR_CONTAINER and not each.get("ready") for each in statuses)
         details[RELAY_KEY] = RELAY_DOWN if is_down else RELAY_UP
+        details[STARTED_KEY] = ",".join(map(str, _list_start_times(pod)))
     reports = (make_pod_report(metadata["uid"], ip, state) for ip in pod_addresses(pod.get("status") or {}))
     return [
         msgspec.structs.replace(

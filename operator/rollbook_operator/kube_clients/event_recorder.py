@@ -49,12 +49,14 @@ class EventRecorder:
         self._recorded_warnings: OrderedDict[int, None] = OrderedDict()
         self._queue: asyncio.Queue[dict[str, Any]] = asyncio.Queue(MAX_QUEUED_EVENTS)
 
-    def record_pod_warning(self, *, namespace: str, name: str, uid: str, reason: str, note: str) -> bool:
+    def record_pod_warning(
+        self, *, namespace: str, name: str, uid: str, reason: str, note: str, repetition: int = 0
+    ) -> bool:
         """Record a Warning Event, unless the same message was already recorded for this pod.
 
-        Return whether the Event is new.
+        Return whether the Event is new. To record a message again, pass a different ``repetition``.
         """
-        key = hash((uid, note))  # store a hash, because a note can quote long annotations
+        key = hash((uid, note, repetition))  # store a hash, because a note can quote long annotations
         if key in self._recorded_warnings:
             self._recorded_warnings.move_to_end(key)
             return False

@@ -57,6 +57,8 @@ GATE_WARNING_DELAY: Final = 30.0
 DEFAULT_GATE_TIMEOUT: Final = 120.0
 """Seconds to wait for a registration before opening a default gate, because the pod may never register."""
 
+REMINDER_INTERVAL: Final = 1800.0
+
 STOPPED_RETENTION: Final = 5.0
 """Seconds to keep reporting a pod that is gone, so that all replicas remove its instances first."""
 
@@ -206,6 +208,12 @@ class NacosPodReporter:
                 self._warn(found.uid, reason, f"{found.describe()}. {found.advice}")
             for others in report.other_servers:
                 self._warn(others.uid, "OtherNacosServer", f"{others.describe()}. {others.advice}")
+            for start in report.interrupted_starts:
+                # Kubernetes deletes an Event after an hour, but this problem lasts until someone acts.
+                repetition = int((self._wall() - start.started_at) // REMINDER_INTERVAL)
+                self._warn(
+                    start.uid, "StartedWithoutRegistry", f"{start.describe()}. {start.advice}", repetition
+                )
             for pod in report.connection_problems:
                 reason = "AccessDenied" if pod.denial else "NotConnected"
                 self._warn(pod.uid, reason, f"{pod.describe()}. {pod.advice}")
@@ -235,13 +243,15 @@ class NacosPodReporter:
             return
         elif known.is_gate_default and waited >= DEFAULT_GATE_TIMEOUT:
             self._warn(uid, "NotRegistered", f"the readiness gate has timed out, because {obstacle}")
-            self._open_gate(uid, known)
+            self._open_gate(uid, known, has_timed_out=True)
         elif not known.is_gate_default and waited >= GATE_WARNING_DELAY:
             self._warn(uid, "NotRegistered", f"the readiness gate stays closed, because {obstacle}")
 
-    def _open_gate(self, uid: str, known: _ReportedPod) -> None:
+    def _open_gate(self, uid: str, known: _ReportedPod, *, has_timed_out: bool = False) -> None:
         known.gate_since = None
-        self._gates.mark_registered(namespace=known.namespace, name=known.name, uid=uid)
+        self._gates.mark_registered(
+            namespace=known.namespace, name=known.name, uid=uid, has_timed_out=has_timed_out
+        )
 
     def _set_reports(self, known: _ReportedPod, reports: list[Entry]) -> None:
         diff = diff_entries(reports, known.reports)
@@ -254,8 +264,13 @@ class NacosPodReporter:
         if (known := self._pods.pop(uid, None)) is not None:
             self._set_reports(known, [])
 
-    def _warn(self, uid: str, reason: str, note: str) -> None:
+    def _warn(self, uid: str, reason: str, note: str, repetition: int = 0) -> None:
         if (known := self._pods.get(uid)) is not None:
             self._event_recorder.record_pod_warning(
-                namespace=known.namespace, name=known.name, uid=uid, reason=reason, note=note
+                namespace=known.namespace,
+                name=known.name,
+                uid=uid,
+                reason=reason,
+                note=note,
+                repetition=repetition,
             )

@@ -30,6 +30,7 @@ class _PendingPod(NamedTuple):
     namespace: str
     name: str
     uid: str
+    has_timed_out: bool
     failures: int = 0
 
 
@@ -39,8 +40,8 @@ class ReadinessGates:
         self._metrics = metrics
         self._queue: asyncio.Queue[_PendingPod] = asyncio.Queue()
 
-    def mark_registered(self, *, namespace: str, name: str, uid: str) -> None:
-        self._queue.put_nowait(_PendingPod(namespace, name, uid))
+    def mark_registered(self, *, namespace: str, name: str, uid: str, has_timed_out: bool = False) -> None:
+        self._queue.put_nowait(_PendingPod(namespace, name, uid, has_timed_out))
 
     async def patch_queued_pods(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -60,7 +61,7 @@ class ReadinessGates:
     async def _set_registered_condition(self, pod: _PendingPod) -> bool:
         """Patch the pod's status. Return ``False`` if the request should be retried."""
         path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}/status"
-        body = make_condition_patch(pod.uid, dt.datetime.now(dt.UTC))
+        body = make_condition_patch(pod.uid, dt.datetime.now(dt.UTC), has_timed_out=pod.has_timed_out)
         try:
             await self._kube.request("PATCH", path, body=body, content_type=STRATEGIC_MERGE_PATCH)
         except retry.API_ERRORS as error:
@@ -72,8 +73,11 @@ class ReadinessGates:
         return True
 
 
-def make_condition_patch(uid: str, now: dt.datetime) -> dict[str, Any]:
+def make_condition_patch(uid: str, now: dt.datetime, *, has_timed_out: bool) -> dict[str, Any]:
     """Build a ``pods/status`` patch that preserves other conditions and applies only to the given UID."""
+    reason, message = "Registered", "the registry has acknowledged all of the pod's instances"
+    if has_timed_out:
+        reason, message = "TimedOut", "the gate was opened without a confirmed registration"
     return {
         "metadata": {"uid": uid},
         "status": {
@@ -81,8 +85,8 @@ def make_condition_patch(uid: str, now: dt.datetime) -> dict[str, Any]:
                 {
                     "type": REGISTERED_CONDITION,
                     "status": "True",
-                    "reason": "Registered",
-                    "message": "the registry has acknowledged all of the pod's instances",
+                    "reason": reason,
+                    "message": message,
                     "lastTransitionTime": now.astimezone(dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
                 }
             ]

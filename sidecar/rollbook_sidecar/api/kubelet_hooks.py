@@ -35,14 +35,21 @@ class HookApi:
         *,
         is_serving: Callable[[], bool],
         get_waiting_reason: Callable[[], str] = str,
+        check_registry: Callable[[], str] = str,
         secret: str,
         render_metrics: Callable[[str], SidecarResponse] | None = None,
     ) -> None:
-        """``get_waiting_reason`` returns why the application cannot start yet, or an empty string."""
+        """Set up the endpoints.
+
+        Args:
+            get_waiting_reason: Returns why the application cannot start yet, or an empty string.
+            check_registry: Does the same for a probe that also waits for the registry.
+        """
         self.is_unauthenticated = not secret
         self._drain = drain
         self._is_serving = is_serving
         self._get_waiting_reason = get_waiting_reason
+        self._check_registry = check_registry
         self._secret = secret
         self._render_metrics = render_metrics
 
@@ -50,7 +57,7 @@ class HookApi:
         # The drain hooks accept only GET, so that a HEAD request has no side effects.
         path = target.partition("?")[0]
         if path == "/startup" and method in {"GET", "HEAD"}:
-            return self._respond_to_startup_probe()
+            return self._respond_to_startup_probe(waits_for_registry=target.endswith("?registry"))
         if path == "/metrics" and method == "GET" and self._render_metrics is not None:
             return self._render_metrics(accept)
         if method != "GET" or path not in {"/drain/self", "/drain/wait"}:
@@ -69,10 +76,12 @@ class HookApi:
         self._drain.deregister_application()
         return respond_with_json({"deregistered": True})
 
-    def _respond_to_startup_probe(self) -> SidecarResponse:
+    def _respond_to_startup_probe(self, *, waits_for_registry: bool) -> SidecarResponse:
         if not self._is_serving():
             return respond_with_problem(Problem("not_ready", "the lookup API has not started yet"))
         if reason := self._get_waiting_reason():
+            return respond_with_problem(Problem("not_ready", reason))
+        if waits_for_registry and (reason := self._check_registry()):
             return respond_with_problem(Problem("not_ready", reason))
         return respond_with_json({"status": "ok"})
 

@@ -82,9 +82,11 @@ class Scene:
         self.sidecar = await self.launcher.sidecar(self.registry, **defaults | variables)
         await self.sidecar.wait_for_log_event("serving")
 
-    async def report_pod(self, ip=POD_IP, uid=UID, age=0, relay=RELAY_UP, state=ReportedState.READY):
+    async def report_pod(
+        self, ip=POD_IP, uid=UID, age=0, relay=RELAY_UP, state=ReportedState.READY, **details
+    ):
         report = make_pod_report(uid, ip, state)
-        metadata = report.metadata | {CREATED_KEY: str(int(time.time() - age)), RELAY_KEY: relay}
+        metadata = report.metadata | {CREATED_KEY: str(int(time.time() - age)), RELAY_KEY: relay} | details
         self.operator.put(
             msgspec.structs.replace(report, metadata=metadata, kubernetes="shop", instance_id="orders-1")
         )

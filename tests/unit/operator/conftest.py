@@ -207,7 +207,7 @@ class FakeEventRecorder:
     def __init__(self):
         self.notes = []
 
-    def record_pod_warning(self, *, namespace, name, uid, reason, note):
+    def record_pod_warning(self, *, namespace, name, uid, reason, note, repetition=0):
         self.notes.append((uid, reason, note))
 
     def record_event(self, regarding, *, reason, note, is_warning):
@@ -218,7 +218,7 @@ class FakeReadinessGates:
     def __init__(self):
         self.opened = []
 
-    def mark_registered(self, *, namespace, name, uid):
+    def mark_registered(self, *, namespace, name, uid, has_timed_out=False):
         self.opened.append((namespace, name, uid))
 
 

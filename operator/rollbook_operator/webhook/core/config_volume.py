@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.configs.mount_options import parse_config_files, parse_reload_target
 from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
-from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_operator.core import pod_annotations
+from rollbook_operator.core.application_containers import find_main_container
 from rollbook_operator.core.quantities import parse_quantity
 from rollbook_operator.webhook.core import nested_mounts
 from rollbook_operator.webhook.core.drain_hooks import HOOKS_PORT
@@ -42,10 +42,8 @@ MOUNT_POINTS_VARIABLE: Final = "ROLLBOOK_CONFIGS_MOUNT_POINTS"
 
 CONFIG_FILE_MODE: Final = "644"
 
-DEFAULT_CONTAINER_ANNOTATION: Final = "kubectl.kubernetes.io/default-container"
-
 MAX_STARTUP_SECONDS: Final = 86_400
-"""How long the startup probe lets the sidecar wait for its configurations.
+"""How long the startup probe lets the sidecar wait for its configurations or for the registry.
 
 The limit is high because restarting the sidecar would not help, and the kubelet's restart backoff would delay
 the pod further.
@@ -108,17 +106,6 @@ def find_config_volume(sidecar: Mapping[str, Any]) -> str:
     """Return the name of an injected sidecar's configuration volume, or an empty string if it has none."""
     mounts = sidecar.get("volumeMounts") or []
     return next((mount["name"] for mount in mounts if mount.get("mountPath") == CONFIG_DIR), "")
-
-
-def find_main_container(metadata: Mapping[str, Any], spec: Mapping[str, Any]) -> str:
-    """Return the name of the pod's default container, as chosen by ``kubectl logs``.
-
-    A mesh proxy is skipped even if it comes first, which is where Linkerd puts it.
-    """
-    containers = sorted(spec.get("containers") or [], key=is_mesh_proxy)
-    names = [container.get("name", "") for container in containers]
-    named = (metadata.get("annotations") or {}).get(DEFAULT_CONTAINER_ANNOTATION)
-    return str(named) if named in names else next(iter(names), "")
 
 
 def find_signalled_user(

@@ -8,6 +8,7 @@ the webhook again on a pod that it has already patched.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
 import json
 from typing import TYPE_CHECKING, Any, Final
@@ -17,10 +18,10 @@ from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import encode_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
-from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, BUNDLE_KEY, MAX_BUNDLE_CHARS
 from rollbook_operator.core import pod_annotations
+from rollbook_operator.core.env_patch import append_items
 from rollbook_operator.core.injection_obstacles import (
     DRAIN_SECRET_VARIABLE,
     InjectionObstacle,
@@ -31,8 +32,15 @@ from rollbook_operator.core.injection_obstacles import (
 from rollbook_operator.core.pod_entries import find_combined_problems, find_extra_services
 from rollbook_operator.core.pod_report_builder import needs_default_gate
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
-from rollbook_operator.core.spring_cache import create_cache_patch
-from rollbook_operator.webhook.core import ca_bundle, config_volume, nacos_relay, startup_order, xds_bootstrap
+from rollbook_operator.core.spring_variables import create_spring_patch
+from rollbook_operator.webhook.core import (
+    ca_bundle,
+    config_volume,
+    nacos_relay,
+    nacos_snapshots,
+    startup_order,
+    xds_bootstrap,
+)
 from rollbook_operator.webhook.core.drain_hooks import (
     DEFAULT_GRACE_PERIOD,
     HOOKS_PORT,
@@ -43,7 +51,7 @@ from rollbook_operator.webhook.core.drain_hooks import (
     create_drain_hook_patch,
     make_drain_hook,
 )
-from rollbook_operator.webhook.core.replaced_servers import plan_redirection
+from rollbook_operator.webhook.core.replaced_servers import list_application_ports, plan_redirection
 from rollbook_operator.webhook.core.security_context import (
     make_security_context,
 )
@@ -217,7 +225,7 @@ def _inject_if_requested(
     extras, extra_problems = find_extra_services(pod, config) if config.register else ({}, [])
     config = dataclasses.replace(config, extra_services=tuple(extras.values()))
     skipped = [str(problem) for problem in extra_problems]
-    cache_patch = create_cache_patch(spec) if "spring" in config.nacos_clients else []
+    spring_patch = create_spring_patch(spec) if "spring" in config.nacos_clients else []
     if not config.has_sidecar:
         ignored = [
             f"{annotation} has no effect without a sidecar; see {pod_annotations.INJECT}"
@@ -230,7 +238,7 @@ def _inject_if_requested(
             if value
         ]
         return Injection(
-            patch=_create_label_patch(metadata, config) + _create_gate_patch(spec, config) + cache_patch
+            patch=_create_label_patch(metadata, config) + _create_gate_patch(spec, config) + spring_patch
             if config.may_have_instances
             else [],
             warnings=skipped + ignored,
@@ -247,7 +255,7 @@ def _inject_if_requested(
         except NoResourcesLeftError as error:
             obstacle = InjectionObstacle("no_room", str(error), expected=False)
         else:
-            patch = _merge_new_lists(patch + cache_patch)
+            patch = _merge_new_lists(patch + spring_patch)
             return Injection(
                 patch=patch,
                 warnings=skipped + warnings,
@@ -257,19 +265,19 @@ def _inject_if_requested(
     text = f"sidecar not injected: {obstacle.text}"
     if config.register:
         text += "; the operator will register the pod instead"
-    patch = _create_label_patch(metadata, config) + _create_gate_patch(spec, config) + cache_patch
+    patch = _create_label_patch(metadata, config) + _create_gate_patch(spec, config) + spring_patch
     if config.inject or config.xds or config.configs or config.nacos_clients or not obstacle.expected:
         patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
     return Injection(patch=patch, warnings=[*skipped, f"rollbook: {text}"], reason=obstacle.reason)
 
 
 def _merge_new_lists(patch: list[PatchOperation]) -> list[PatchOperation]:
-    """Merge the operations that create the same ``env`` list, so that the last does not erase the rest."""
+    """Merge the operations that create the same list, so that the last does not erase the rest."""
     created: dict[str, PatchOperation] = {}
     merged = []
     for operation in patch:
         path = operation["path"]
-        if path.endswith("/env") and path in created:
+        if path.endswith(("/env", "/volumeMounts", "/volumes")) and path in created:
             created[path]["value"] += operation["value"]
         else:
             created[path] = operation
@@ -403,7 +411,7 @@ def _create_sidecar_patch(
     policies: ResourcePolicies,
 ) -> tuple[list[PatchOperation], list[str]]:
     default_namespace = settings.namespace_rules.default_registry_namespace(kubernetes_namespace)
-    if needs_default_gate(spec, config):
+    if needs_default_gate(metadata, spec, config):
         config = dataclasses.replace(config, readiness_gate=True)
     grace = spec.get("terminationGracePeriodSeconds")
     grace = DEFAULT_GRACE_PERIOD if grace is None else float(grace)
@@ -434,16 +442,30 @@ def _create_sidecar_patch(
     relay = nacos_relay.plan_relay(metadata, spec, config, present, redirection)
     patch += relay.patch
     warnings += relay.warnings
+    if not config.nacos_clients.isdisjoint({"spring", "dubbo"}):
+        find_free_name = functools.partial(_find_free_volume_name, spec)
+        snapshot_patch, volumes = nacos_snapshots.plan_snapshot_volumes(spec, find_free_name)
+        patch += snapshot_patch + _append_to_list(spec, "volumes", *volumes)
+    waits = relay.has_relay and startup_order.should_wait_for_registry(order, config, settings.registry)
     if present is None:
         variables = relay.sidecar_variables
         if xds_port:
             variables = [*variables, {"name": xds_bootstrap.PORT_VARIABLE, "value": str(xds_port)}]
         patch += _create_container_patch(
-            metadata, order, config, settings, drain_secret, times, default_namespace, policies, variables
+            metadata,
+            order,
+            config,
+            settings,
+            drain_secret,
+            times,
+            default_namespace,
+            policies,
+            variables,
+            waits_for_registry=waits,
         )
     else:
         drain_secret = read_drain_secret(present)
-        patch += startup_order.create_probe_patch(order)
+        patch += startup_order.create_probe_patch(order, waits_for_registry=waits)
         if config_volume_name := config_volume.find_config_volume(present):
             patch += config_volume.create_update_patch(metadata, spec, config, config_volume_name)
     if config.may_have_instances:
@@ -463,14 +485,17 @@ def _create_container_patch(
     default_namespace: str,
     policies: ResourcePolicies,
     extra_variables: list[dict[str, str]],
+    *,
+    waits_for_registry: bool,
 ) -> list[PatchOperation]:
     """Build the operations that add the sidecar container, its volumes, and its image pull secrets."""
     spec = order.spec
     patch: list[PatchOperation] = []
     made = make_sidecar_container(config, settings, drain_secret, times, default_namespace)
     made["securityContext"] = make_security_context(metadata, spec, order.before)
-    if order.before and not config.configs:
-        made["startupProbe"] = startup_order.make_loopback_probe()
+    # The probe for configuration files already runs in the container, and waits for the registry.
+    if (order.before or waits_for_registry) and not config.configs:
+        made["startupProbe"] = startup_order.make_loopback_probe(waits_for_registry=waits_for_registry)
     made["env"] += extra_variables
     defaults = raise_memory_limit(settings.resources, config)
     if resources := fit_sidecar_resources(
@@ -517,9 +542,10 @@ def _find_warnings(spec: Mapping[str, Any], times: TerminationTimes, xds_port: i
             f"{times.drain + times.linger:g} s, which exceeds terminationGracePeriodSeconds "
             f"({times.grace:g}); the application may be killed before draining completes"
         )
-    taken = {p["containerPort"] for p in declared_ports(spec)} & {LOOKUP_PORT, HOOKS_PORT, xds_port}
+    taken = list_application_ports(spec) & {LOOKUP_PORT, HOOKS_PORT, xds_port}
     warnings += [
-        f"rollbook: a container declares port {port}, which is reserved for the sidecar"
+        f"rollbook: a container declares or probes port {port}, which is reserved for the sidecar; an "
+        "application cannot listen on it, so choose another port"
         for port in sorted(taken)
     ]
     return warnings
@@ -563,9 +589,7 @@ def _create_gate_patch(spec: Mapping[str, Any], config: PodConfig) -> list[Patch
 def _append_to_list(
     spec: Mapping[str, Any], field: str, *values: Any, index: str = "-"
 ) -> list[PatchOperation]:
-    if not spec.get(field):
-        return [{"op": "add", "path": f"/spec/{field}", "value": list(values)}] if values else []
-    return [{"op": "add", "path": f"/spec/{field}/{index}", "value": value} for value in values]
+    return append_items(f"/spec/{field}", spec.get(field), values, index=index)
 
 
 def _make_token_volume(name: str, settings: InjectedSidecarSettings) -> dict[str, Any]:

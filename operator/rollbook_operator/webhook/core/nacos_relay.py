@@ -5,13 +5,16 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_PORT
 from rollbook_operator.core.env_patch import append_variables
 from rollbook_operator.core.pod_annotations import NACOS_CLIENT, NAMESPACE
 from rollbook_operator.core.pod_report_builder import RELAY_PORT_VARIABLE
 from rollbook_operator.webhook.core.nacos_variables import choose_variables, read_environment
-from rollbook_operator.webhook.core.replaced_servers import create_alias_patch, describe_settings
+from rollbook_operator.webhook.core.replaced_servers import (
+    create_alias_patch,
+    describe_settings,
+    list_application_ports,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,6 +32,7 @@ class RelayPlan(NamedTuple):
     sidecar_variables: list[dict[str, str]]
     patch: list[dict[str, Any]]
     warnings: list[str]
+    has_relay: bool = False
 
 
 def plan_relay(
@@ -43,13 +47,13 @@ def plan_relay(
     has_older_sidecar = sidecar is not None and RELAY_PORT_VARIABLE not in read_environment(sidecar)
     if not config.nacos_clients or has_older_sidecar:
         return plan
-    ports = {port["containerPort"] for port in declared_ports(spec)}
-    if taken := ports & {RELAY_PORT, RELAY_PORT + GRPC_PORT_OFFSET}:
+    if taken := list_application_ports(spec) & {RELAY_PORT, RELAY_PORT + GRPC_PORT_OFFSET}:
         plan.warnings.append(
-            f"{NACOS_CLIENT}: a container declares port {min(taken)}, so the sidecar does not relay Nacos "
-            "connections; set the registry's address in the application"
+            f"{NACOS_CLIENT}: a container declares or probes port {min(taken)}, so the sidecar does not "
+            "relay Nacos connections; set the registry's address in the application"
         )
         return plan
+    plan = plan._replace(has_relay=True)
     sidecar_variables = {
         RELAY_PORT_VARIABLE: str(RELAY_PORT),
         "ROLLBOOK_NACOS_DUBBO": "true" if "dubbo" in config.nacos_clients else "",
@@ -62,7 +66,7 @@ def plan_relay(
     if _TLS_OPTION.search(describe_settings(spec)):
         redirection = redirection._replace(names=[])
     if sidecar is None:
-        plan.patch.extend(create_alias_patch(spec, redirection.names))
+        plan.patch.extend(create_alias_patch(metadata, spec, redirection.names))
     # Host aliases redirect every client in the pod, but only some clients read their Nacos namespace from an
     # environment variable. To treat all clients alike, leave their namespaces unchanged when there are
     # aliases, unless an annotation specifies a namespace.

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.net.nacos_relay import RELAY_HOST, RELAY_PORT
 from rollbook_common.net.nacos_servers import find_server
+from rollbook_operator.core.env_patch import has_variable, normalize_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -43,13 +44,13 @@ def choose_variables(
     Args:
         namespace: The Rollbook namespace for the clients, or ``None`` if they keep their own.
     """
-    environment = {_normalize(name): (name, text) for name, text in read_environment(container).items()}
+    environment = {normalize_name(name): (name, text) for name, text in read_environment(container).items()}
     own = environment | _read_options(container)
     wanted: dict[str, str] = {}
     foreign: dict[str, None] = {}
     has_spring_moved = "spring" in frameworks
     for client in _list_clients(frameworks, namespace):
-        addresses = [own[key] for key in map(_normalize, client.address_names) if key in own]
+        addresses = [own[key] for key in map(normalize_name, client.address_names) if key in own]
         name, address = addresses[0] if addresses else ("", _ADDRESS)
         if _leads_to_relay(address, redirection):
             wanted |= client.variables
@@ -64,7 +65,7 @@ def choose_variables(
     if has_spring_moved:
         # Applications often derive their Seata and Dubbo addresses from this setting.
         wanted[_SPRING_ADDRESS] = _ADDRESS
-    missing = [{"name": n, "value": value} for n, value in wanted.items() if _normalize(n) not in environment]
+    missing = [{"name": n, "value": value} for n, value in wanted.items() if not has_variable(container, n)]
     return missing, list(foreign)
 
 
@@ -76,9 +77,9 @@ def _read_options(container: Mapping[str, Any]) -> dict[str, tuple[str, str]]:
     """Return the options in the command line and in variables such as ``JAVA_OPTS``."""
     texts = [*(container.get("command") or []), *(container.get("args") or [])]
     found = _OPTION.findall(" ".join([*read_environment(container).values(), *texts]))
-    options = {_normalize(name): (name, value) for name, value in found}
+    options = {normalize_name(name): (name, value) for name, value in found}
     # Ignore the general Spring address, because the injected discovery and config addresses override it.
-    options.pop(_normalize(_SPRING_ADDRESS), None)
+    options.pop(normalize_name(_SPRING_ADDRESS), None)
     return options
 
 
@@ -102,8 +103,3 @@ def _list_clients(frameworks: Collection[str], namespace: str | None) -> Iterato
         # too.
         address = f"nacos://{_ADDRESS}?namespace={namespace}" if has_namespace else f"nacos://{_ADDRESS}"
         yield _Client((_DUBBO_ADDRESS,), {} if namespace is None else {_DUBBO_ADDRESS: address})
-
-
-def _normalize(name: str) -> str:
-    """Return a form in which equivalent Spring spellings, like ``SERVER_ADDR`` and ``server-addr``, match."""
-    return re.sub(r"[._-]", "", name).upper()

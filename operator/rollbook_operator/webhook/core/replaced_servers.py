@@ -12,7 +12,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
-from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_HOST, RELAY_PORT
+from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_HOST, RELAY_PORT, SECOND_RELAY_HOST
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -68,7 +68,7 @@ def plan_redirection(
     """Decide which names to alias. The names of Rollbook itself are never aliased."""
     own_names = {name for host in registry_hosts for name in list_spellings(host, namespace)}
     relay_ports = {RELAY_PORT, RELAY_PORT + GRPC_PORT_OFFSET}
-    taken = {*sidecar_ports, *relay_ports, *_list_application_ports(spec)}
+    taken = {*sidecar_ports, *relay_ports, *list_application_ports(spec)}
     settings = describe_settings(spec).lower()
     spellings = {server: list_spellings(server.host, namespace) for server in servers if server.has_name}
     blocked, warnings = set(), []
@@ -97,18 +97,32 @@ def plan_redirection(
     )
 
 
-def create_alias_patch(spec: Mapping[str, Any], names: list[str]) -> list[dict[str, Any]]:
-    """Return the patch that aliases the names, and removes them from the pod's other aliases."""
-    existing = spec.get("hostAliases") or []
-    wanted = {"ip": RELAY_HOST, "hostnames": names}
-    if not names or wanted in existing:
+def create_alias_patch(
+    metadata: Mapping[str, Any], spec: Mapping[str, Any], names: list[str]
+) -> list[dict[str, Any]]:
+    """Return the patch that aliases the names, and removes them from the pod's aliases for other hosts."""
+    if not names:
         return []
-    others = []
-    for alias in existing:
-        kept = [name for name in alias.get("hostnames") or [] if name not in names]
+    aliases = []
+    for alias in spec.get("hostAliases") or []:
+        kept = [
+            name
+            for name in alias.get("hostnames") or []
+            if name not in names or alias.get("ip") == RELAY_HOST
+        ]
         if kept:
-            others.append({**alias, "hostnames": kept})
-    return [{"op": "add", "path": "/spec/hostAliases", "value": [*others, wanted]}]
+            aliases.append({**alias, "hostnames": kept})
+    by_address = {alias.get("ip"): alias for alias in aliases}
+    # Server-side apply identifies an alias by its address, and replaces all of its names. If the pod's own
+    # alias were extended, applying the pod again would be rejected as a change of its spec. Nobody applies a
+    # controller's pods, so they keep the address on which older sidecars listen too.
+    can_be_applied = not metadata.get("ownerReferences")
+    address = SECOND_RELAY_HOST if RELAY_HOST in by_address and can_be_applied else RELAY_HOST
+    if alias := by_address.get(address):
+        alias["hostnames"] = list(dict.fromkeys([*alias["hostnames"], *names]))
+    else:
+        aliases.append({"ip": address, "hostnames": names})
+    return [{"op": "add", "path": "/spec/hostAliases", "value": aliases}]
 
 
 def describe_settings(spec: Mapping[str, Any]) -> str:
@@ -117,11 +131,12 @@ def describe_settings(spec: Mapping[str, Any]) -> str:
     return json.dumps([[each.get(field) for field in fields] for each in spec.get("containers") or []])
 
 
-def _list_application_ports(spec: Mapping[str, Any]) -> set[int]:
+def list_application_ports(spec: Mapping[str, Any]) -> set[int]:
     """Return the declared ports and the probe ports, because many pods do not declare all of their ports."""
     ports = {port["containerPort"] for port in declared_ports(spec)}
     for container in spec.get("containers") or []:
         for kind in ("startupProbe", "readinessProbe", "livenessProbe"):
-            actions = (container.get(kind) or {}).values()
-            ports.update(action.get("port") for action in actions if isinstance(action, dict))
+            actions = [each for each in (container.get(kind) or {}).values() if isinstance(each, dict)]
+            # A probe with a host connects to another machine.
+            ports.update(action.get("port") for action in actions if not action.get("host"))
     return ports

@@ -25,7 +25,7 @@ from rollbook_common.kubernetes.mesh_containers import (
     is_named_after_mesh,
     is_native_sidecar,
 )
-from rollbook_operator.webhook.core.config_volume import CONFIG_VOLUME
+from rollbook_operator.webhook.core.config_volume import CONFIG_VOLUME, MAX_STARTUP_SECONDS
 from rollbook_operator.webhook.core.drain_hooks import HOOKS_PORT
 
 if TYPE_CHECKING:
@@ -41,16 +41,18 @@ _CNI_VALIDATORS: Final = {
 }
 """The init containers that indicate a mesh's CNI plugin, and the annotations that exempt a port from it."""
 
+_WAITING_TARGET: Final = "/startup?registry"
+
 _PROBE_PROGRAM: Final = f"""\
-import http.client, os, sys
+import http.client, json, os, sys
 host = "::1" if ":" in os.environ["ROLLBOOK_IP"] else "127.0.0.1"
 connection = http.client.HTTPConnection(host, {HOOKS_PORT})
 try:
-    connection.request("GET", "/startup")
-    started = connection.getresponse().status == 200
-except OSError:
-    started = False
-sys.exit(None if started else "the sidecar is starting")
+    connection.request("GET", sys.argv[1])
+    response = connection.getresponse()
+    sys.exit(None if response.status == 200 else json.load(response)["detail"])
+except (OSError, ValueError):
+    sys.exit("the sidecar is starting")
 """
 
 
@@ -86,23 +88,45 @@ def order_init_containers(spec: Mapping[str, Any], config: PodConfig, registry: 
     return StartupOrder(patch if ordered != containers else [], {**spec, "initContainers": ordered}, before)
 
 
-def make_loopback_probe() -> dict[str, Any]:
-    """Build the startup probe for a sidecar behind a proxy, which may reject the kubelet's own requests."""
+def should_wait_for_registry(order: StartupOrder, config: PodConfig, registry: str) -> bool:
+    """Return whether the pod's other containers should start only once the registry is reachable."""
+    if config.wait_for_registry is not None:
+        return config.wait_for_registry
+    # A proxy that is a regular container starts only after the wait, which therefore might never end.
+    has_late_proxy = any(map(is_mesh_proxy, order.spec.get("containers") or []))
+    has_late_forwarder = _is_forwarded_in_pod(order.spec, registry) and not order.before
+    return not (has_late_proxy or has_late_forwarder)
+
+
+def make_loopback_probe(*, waits_for_registry: bool = False) -> dict[str, Any]:
+    """Build a startup probe that runs inside the sidecar's container.
+
+    Unlike an HTTP probe, it cannot be rejected by a mesh proxy, and the kubelet shows its output in the pod's
+    Events. Older sidecars ignore the query, so they do not wait.
+    """
+    target = _WAITING_TARGET if waits_for_registry else "/startup"
     return {
-        "exec": {"command": ["python", "-IS", "-c", _PROBE_PROGRAM]},
+        "exec": {"command": ["python", "-IS", "-c", _PROBE_PROGRAM, target]},
         "periodSeconds": 1,
         "timeoutSeconds": 10,
-        "failureThreshold": 60,
+        "failureThreshold": MAX_STARTUP_SECONDS if waits_for_registry else 60,
     }
 
 
-def create_probe_patch(order: StartupOrder) -> Iterator[dict[str, Any]]:
-    """Yield the operation that replaces the HTTP probe of a sidecar that was injected before the proxy."""
-    for index, container in enumerate(order.spec["initContainers"] if order.before else []):
-        request = (container.get("startupProbe") or {}).get("httpGet") or {}
-        if container.get("name") == SIDECAR_CONTAINER and request.get("port") == HOOKS_PORT:
+def create_probe_patch(order: StartupOrder, *, waits_for_registry: bool) -> Iterator[dict[str, Any]]:
+    """Yield the operation that adapts the sidecar's probe to a proxy that was injected after the sidecar."""
+    for index, container in enumerate(order.spec.get("initContainers") or []):
+        probe = container.get("startupProbe") or {}
+        is_blocked = bool(order.before) and (probe.get("httpGet") or {}).get("port") == HOOKS_PORT
+        is_waiting = _WAITING_TARGET in (probe.get("exec") or {}).get("command", ())
+        must_stop_waiting = is_waiting and not waits_for_registry
+        if container.get("name") == SIDECAR_CONTAINER and (is_blocked or must_stop_waiting):
             path = f"/spec/initContainers/{index}/startupProbe"
-            yield {"op": "add", "path": path, "value": make_loopback_probe()}
+            yield {
+                "op": "add",
+                "path": path,
+                "value": make_loopback_probe(waits_for_registry=waits_for_registry),
+            }
 
 
 def find_order_warnings(metadata: Mapping[str, Any], order: StartupOrder, config: PodConfig) -> Iterator[str]:

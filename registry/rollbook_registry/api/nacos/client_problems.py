@@ -48,6 +48,7 @@ def find_client_problems(
         foreign_addresses=list(foreign.values())[:MAX_REPORTED_CLIENTS],
         spring_callers=list(callers.values())[:MAX_REPORTED_CLIENTS],
         connection_problems=relayed_pods.list_denials(),
+        interrupted_starts=relayed_pods.list_interrupted_starts()[:MAX_REPORTED_CLIENTS],
         connected_pods=list(connected),
         connected_since=relayed_pods.recorded_since,
     )

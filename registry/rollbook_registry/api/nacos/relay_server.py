@@ -17,6 +17,7 @@ from aiohttp import web
 from rollbook.errors import Problem, bad_value
 from rollbook.model.identifiers import check_client_ip, unmap_ipv4
 from rollbook.protocol import CLIENT_HEADER
+from rollbook_common.kubernetes.interrupted_starts import PERIODS_FIELD
 from rollbook_common.net import nacos_relay as relay
 from rollbook_registry.api.http.serving.middleware import authenticate_request
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod
@@ -65,6 +66,7 @@ class RelayServer:
         self.connections: set[_RelayedConnection] = set()
         self._registry = context.registry
         self._pods = context.relayed_pods
+        self._serves_configs = context.settings.configs
         context.registry.listeners[PodsEnded] += [self._close_fenced_pods, self._pods.forget_pods]
 
     def routes(self) -> list[web.RouteDef]:
@@ -116,6 +118,9 @@ class RelayServer:
         source, is_restricted = unmap_ipv4(request.remote or ""), identity.role is Role.POD
         ip = self._pods.verify_address(uid, claimed=claimed, source=source, is_restricted=is_restricted)
         started_at = read_start_time(fields.get("uptime", ""), time.time())
+        # If configurations are disabled, an interrupted application cannot have missed any.
+        if uid and self._serves_configs and PERIODS_FIELD in fields:
+            self._pods.record_interruptions(uid, fields[PERIODS_FIELD])
         runs_spring = fields.get("spring") == "true"
         if not identity.application_pod:
             reported = self._pods.index.find_pod(uid)

@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import is_loopback_host
-from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem
+from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem, InterruptedStart
+from rollbook_common.kubernetes.interrupted_starts import MAX_PERIODS_LENGTH, find_interrupted_start
+from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
 from rollbook_common.nacos.messages import JAVA_USER_AGENT
-from rollbook_registry.api.nacos.denial_remedies import explain_remedy
+from rollbook_registry.api.nacos.denial_remedies import explain_remedy, join_remedies
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.configs.core.gray_release_matching import make_client_id
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 
 MAX_DENIALS: Final = 1000
 MAX_REMEDIES: Final = 3
+MAX_INTERRUPTED_PODS: Final = 20_000
 
 
 class RelayedPod(NamedTuple):
@@ -88,7 +91,11 @@ class RelayedPod(NamedTuple):
     def note_error(self, problem: Problem) -> None:
         """Remember an error that an administrator has to resolve, because Nacos clients often hide it."""
         if self.uid and (problem.setting or problem.status == HTTPStatus.FORBIDDEN):
-            self.pods.record_denial(self.uid, problem.detail, explain_remedy(problem, self.identity))
+            self.pods.record_denial(
+                self.uid,
+                problem.detail,
+                explain_remedy(problem, self.identity, has_address=bool(self.addresses)),
+            )
 
 
 def get_relayed_pod(connection: MonitoredConnection | None) -> RelayedPod | None:
@@ -110,6 +117,7 @@ class RelayedPods:
         self.connected: set[str] = set()
         self._clock = clock
         self._denials: dict[str, dict[str, tuple[float, str]]] = {}
+        self._interrupted_periods: dict[str, str] = {}
 
     def verify_address(self, uid: str, *, claimed: str, source: str, is_restricted: bool) -> str:
         """Return a pod's IP address, using the address that its sidecar claims only if it is plausible."""
@@ -145,12 +153,31 @@ class RelayedPods:
             if recent and (pod := self.index.find_pod(uid)):
                 # Limit the length, so that an Event still has room for the remedies.
                 denial = clean_text("; ".join(reversed(recent.values())))
-                remedy = "\n".join(filter(None, recent))
+                remedy = join_remedies(recent)
                 problems.append(ConnectionProblem(uid=uid, pod=pod.full_name, denial=denial, remedy=remedy))
         return problems
+
+    def record_interruptions(self, uid: str, periods: str) -> None:
+        """Remember the periods in which a sidecar's relay interrupted an unregistered application."""
+        self._interrupted_periods.pop(uid, None)
+        self._interrupted_periods[uid] = periods[:MAX_PERIODS_LENGTH]
+        if len(self._interrupted_periods) > MAX_INTERRUPTED_PODS:
+            del self._interrupted_periods[next(iter(self._interrupted_periods))]
+
+    def list_interrupted_starts(self) -> list[InterruptedStart]:
+        found = []
+        for uid, periods in self._interrupted_periods.items():
+            pod = self.index.find_pod(uid)
+            if pod is None or pod.is_stopping:
+                continue
+            started_at = find_interrupted_start(periods, pod.report.entry.metadata.get(STARTED_KEY, ""))
+            if started_at is not None:
+                found.append(InterruptedStart(uid=uid, pod=pod.full_name, started_at=started_at))
+        return found
 
     def forget_pods(self, event: PodsEnded) -> None:
         for pod in event.pods:
             if pod.fenced:
                 self.connected.discard(pod.uid)
                 self._denials.pop(pod.uid, None)
+                self._interrupted_periods.pop(pod.uid, None)

@@ -139,6 +139,9 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
             ),
         )
         denial.access, denial.key = access, key
+        has_default_access = identity.role is Role.POD and POD_DEFAULTS_ROLE not in self._roles
+        if key is not None and has_default_access and self._namespace_rules.rules:
+            denial.is_outside_namespaces = access == READ or (identity.runs_dubbo and is_dubbo_metadata(key))
         raise denial
 
     def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:

@@ -45,10 +45,16 @@ _ROLE_SOURCE: Final = "role "
 
 
 class MissingGrant(Problem):
-    """A denial that a role could resolve by granting ``access`` to the configuration or service ``key``."""
+    """A denial that a role could resolve by granting ``access`` to the configuration or service ``key``.
+
+    Attributes:
+        is_outside_namespaces: Whether the client is a pod that would have this access by default if a
+            ``--kubernetes-namespaces`` rule covered the Rollbook namespace.
+    """
 
     access: str
     key: tuple[str, str, str] | None
+    is_outside_namespaces: bool = False
 
 
 class EffectiveGrant(NamedTuple):

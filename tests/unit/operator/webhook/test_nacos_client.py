@@ -18,8 +18,14 @@ from rollbook_operator.core.pod_report_builder import (
     has_lost_readiness,
     read_pod_state,
 )
-from rollbook_operator.core.spring_cache import CACHE_VARIABLE, RIBBON_VARIABLE, has_short_cache
+from rollbook_operator.core.spring_variables import (
+    CACHE_VARIABLE,
+    HEALTH_VARIABLES,
+    RIBBON_VARIABLE,
+    has_short_cache,
+)
 from rollbook_operator.webhook.core.injection import _SIDECAR_DEFAULTS, inject_sidecar
+from rollbook_operator.webhook.core.nacos_snapshots import SNAPSHOT_VARIABLE
 from rollbook_sidecar.settings import SidecarSettings
 
 
@@ -118,6 +124,28 @@ def test_pod_without_a_readiness_probe_gets_the_gate_by_default(probed, gate, ha
     assert has_default_gate(pod) is (has_gate and gate is None)
 
 
+@pytest.mark.parametrize(
+    ("probed", "default_container", "has_gate"),
+    [
+        (["exporter"], "", True),
+        (["exporter"], "app", True),
+        (["app"], "", True),
+        (["app"], "app", False),
+        (["app"], "missing", True),
+        (["app", "exporter"], "", False),
+    ],
+)
+def test_the_gate_is_omitted_only_if_the_application_certainly_has_a_probe(
+    probed, default_container, has_gate
+):
+    containers = [
+        {"name": n, "readinessProbe": {"exec": {}} if n in probed else None} for n in ("exporter", "app")
+    ]
+    annotations = {"kubectl.kubernetes.io/default-container": default_container}
+    pod, _ = admit("spring", annotations, spec__containers=containers)
+    assert ("readinessGates" in pod["spec"], has_default_gate(pod)) == (has_gate, has_gate)
+
+
 def test_settings_that_can_fail_calls_are_reported():
     app = {"name": "app", "lifecycle": {"preStop": {"sleep": {"seconds": 1}}}}
     annotations = {"rollbook.io/linger": "36s", "rollbook.io/readiness-gate": "false"}
@@ -136,10 +164,10 @@ def test_variables_for_xds_and_spring_are_both_set():
 @pytest.mark.parametrize(
     "options", [{"annotations": {"rollbook.io/inject": "false"}}, {"spec__hostNetwork": True}]
 )
-def test_caller_without_a_sidecar_still_gets_a_short_cache(options):
+def test_caller_without_a_sidecar_still_gets_the_spring_variables(options):
     pod, _ = admit("spring", **options)
     assert "initContainers" not in pod["spec"]
-    assert variables(pod) == {CACHE_VARIABLE["name"]: "1s", RIBBON_VARIABLE["name"]: "1000"}
+    assert pod["spec"]["containers"][0]["env"] == [CACHE_VARIABLE, RIBBON_VARIABLE, *HEALTH_VARIABLES]
 
 
 LOCAL = "127.0.0.1:8848"
@@ -147,8 +175,10 @@ DISCOVERY, CONFIG = "SPRING_CLOUD_NACOS_DISCOVERY", "SPRING_CLOUD_NACOS_CONFIG"
 
 
 def nacos_variables(pod):
-    caches = {CACHE_VARIABLE["name"], RIBBON_VARIABLE["name"]}
-    return {name: value for name, value in variables(pod).items() if name not in caches}
+    others = {
+        each["name"] for each in (CACHE_VARIABLE, RIBBON_VARIABLE, SNAPSHOT_VARIABLE, *HEALTH_VARIABLES)
+    }
+    return {name: value for name, value in variables(pod).items() if name not in others}
 
 
 def admit_with_variables(kinds, own):
@@ -215,10 +245,20 @@ def test_container_keeps_its_own_namespace():
     assert result.warnings == []
 
 
-def test_pod_that_uses_a_nacos_port_itself_gets_no_relay():
-    pod, result = admit("spring", spec__containers=[{"name": "app", "ports": [{"containerPort": 9848}]}])
+@pytest.mark.parametrize(
+    "use", [{"ports": [{"containerPort": 9848}]}, {"livenessProbe": {"grpc": {"port": 9848}}}]
+)
+def test_pod_that_uses_a_nacos_port_itself_gets_no_relay(use):
+    pod, result = admit("spring", spec__containers=[{"name": "app", **use}])
     assert ("ROLLBOOK_NACOS_PORT" in env_of(pod), nacos_variables(pod)) == (False, {})
-    assert "declares port 9848" in result.warnings[0]
+    assert "declares or probes port 9848" in result.warnings[0]
+
+
+@pytest.mark.parametrize(("host", "count"), [("", 1), ("database", 0)])
+def test_a_probe_on_the_port_of_the_sidecar_is_reported_unless_it_names_another_host(host, count):
+    app = {"name": "app", "readinessProbe": {"httpGet": {"port": 8849, "host": host}}}
+    _, result = admit("spring", spec__containers=[app])
+    assert sum("probes port 8849, which is reserved" in note for note in result.notes) == count
 
 
 @pytest.mark.parametrize(("is_ready", "state"), [(True, "up"), (False, "down")])

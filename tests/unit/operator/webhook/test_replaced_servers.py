@@ -126,6 +126,14 @@ def test_an_existing_alias_of_a_replaced_name_is_overridden():
     }
 
 
+def test_the_pods_own_loopback_alias_is_neither_duplicated_nor_changed_under_an_applier():
+    own = {"ip": "127.0.0.1", "hostnames": ["cache", "nacos"]}
+    applied = admit("nacos", spec__hostAliases=[own])
+    assert applied["spec"]["hostAliases"] == [own, {"ip": "127.0.0.2", "hostnames": IN_SHOP}]
+    owned = admit("nacos", spec__hostAliases=[own], metadata__ownerReferences=[{"kind": "ReplicaSet"}])
+    assert owned["spec"]["hostAliases"] == [{"ip": "127.0.0.1", "hostnames": ["cache", *IN_SHOP]}]
+
+
 async def test_the_aliases_for_a_pod_with_its_own_dns_servers_are_added_to_the_others():
     async def resolve(_):
         return ["10.96.0.9"]

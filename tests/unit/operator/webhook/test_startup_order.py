@@ -163,7 +163,7 @@ def test_loopback_probe_passes_only_when_the_sidecar_has_started(status, code):
 
     with http.server.HTTPServer(("127.0.0.1", 0), Hooks) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
-        *options, program = make_loopback_probe()["exec"]["command"][1:]
-        command = [sys.executable, *options, program.replace("8850", str(server.server_port))]
+        *options, program, target = make_loopback_probe()["exec"]["command"][1:]
+        command = [sys.executable, *options, program.replace("8850", str(server.server_port)), target]
         result = subprocess.run(command, env={"ROLLBOOK_IP": "127.0.0.1"}, capture_output=True, check=False)
     assert (result.returncode, result.stderr) == (code, b"the sidecar is starting\n" if code else b"")

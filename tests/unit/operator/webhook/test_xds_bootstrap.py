@@ -70,7 +70,8 @@ def test_reinvocation_keeps_the_port_and_covers_new_containers(pod):
     once["spec"]["containers"].append({"name": "late", "ports": [{"containerPort": 8851}]})
     twice, warnings = admit(once)
     assert [xds_servers(container) for container in twice["spec"]["containers"]] == [["127.0.0.1:8851"]] * 2
-    assert warnings == ["rollbook: a container declares port 8851, which is reserved for the sidecar"]
+    (warning,) = warnings
+    assert "port 8851, which is reserved for the sidecar" in warning
 
 
 @pytest.mark.parametrize("name", ["GRPC_XDS_BOOTSTRAP", "GRPC_XDS_BOOTSTRAP_CONFIG"])

@@ -319,16 +319,21 @@ class DiagnosticsApi:
         connected = {uid for report in answered for uid in report.connected_pods}
         problems += find_unconnected_pods(self._registry.catalog.groups, connected, since, time.time())
         others = find_other_servers(self._registry.catalog.groups)
+        starts = list({s.uid: s for report in answered for s in report.interrupted_starts}.values())
         if not _can_see_errors(self._context, await request.authenticate()):
             hidden = "only administrators can see the reason"
-            problems = [msgspec.structs.replace(p, denial=p.denial and hidden, remedy="") for p in problems]
+            advice = "Ask an administrator to run rollbook doctor."
+            problems = [
+                msgspec.structs.replace(p, denial=hidden, remedy=advice) if p.denial else p for p in problems
+            ]
             if request.service_access is not None:
                 # Roles hide other teams' services, and the names of pods would reveal them.
-                problems, others = [], []
+                problems, others, starts = [], [], []
         return make_json_response(
             NacosClientReport(
                 connection_problems=problems,
                 other_servers=others,
+                interrupted_starts=starts,
                 foreign_addresses=[found for found in foreign if can_read(found.instance.service_key)],
                 spring_callers=[callers[key] for key in sorted(callers) if can_read(key)],
                 missing_replicas=sorted(ordinal for ordinal in reports if reports[ordinal] is None),

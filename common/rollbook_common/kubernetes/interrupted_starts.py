@@ -1,0 +1,56 @@
+"""Detects the Nacos applications that could not reach the registry while they were starting.
+
+Spring only logs a warning if it cannot read a configuration, and then runs with the defaults in its jar.
+
+No single component can detect this. The sidecar's relay knows when it interrupted the application and when
+the application registered, but not when a container restarted. It therefore records *interrupted periods*,
+each of which ends with an interruption and contains no registration, and sends them with every connection.
+The operator reports when the pod's containers started, and the registry checks whether one of them started
+within a period. A restart moves that time out of the period, so nothing has to be cleared.
+
+All times are whole Unix seconds from the clock of the pod's node.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+Period = tuple[int, int]
+"""The start of a period, which is exclusive, and its end, which is inclusive."""
+
+PERIODS_FIELD: Final = "interrupted"
+"""The field of the relay's client header that contains the periods."""
+
+MAX_STARTUP_TIME: Final = 300
+"""Seconds after which an application that never registers is assumed to have read its configurations."""
+
+MAX_PERIODS: Final = 16
+MAX_PERIODS_LENGTH: Final = MAX_PERIODS * len("1800000000-1800000000,")
+
+
+def add_interruption(periods: list[Period], *, registered_at: int, now: int) -> list[Period]:
+    """Return the periods after an interruption, given the time of the application's latest registration."""
+    start = max(registered_at, now - MAX_STARTUP_TIME)
+    if start >= now:
+        return periods
+    if periods and start < periods[-1][1]:
+        previous_start, previous_end = periods[-1]
+        return [*periods[:-1], (previous_start, max(previous_end, now))]
+    if len(periods) >= MAX_PERIODS:
+        # Keep the first period, because it is the one that can contain the start of the pod.
+        periods = [periods[0], *periods[2:]]
+    return [*periods, (start, now)]
+
+
+def format_periods(periods: list[Period]) -> str:
+    return ",".join(f"{start}-{end}" for start, end in periods)
+
+
+def find_interrupted_start(periods: str, start_times: str) -> int | None:
+    """Return the first of the comma-separated start times that lies within one of the formatted periods."""
+    bounds = [(int(start), int(end)) for start, end in re.findall(r"([0-9]{1,10})-([0-9]{1,10})", periods)]
+    for started_at in map(int, re.findall(r"[0-9]{1,10}", start_times)):
+        if any(start < started_at <= end for start, end in bounds):
+            return started_at
+    return None

@@ -1,0 +1,180 @@
+"""A sidecar holds its Nacos application back until the registry is up, and reports an interrupted start."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import time
+
+import pytest
+from tests.support.nacos.bridged_registries import run_to_completion
+from tests.support.nacos.relay_scene import INSTANCE_PATH, POD_IP, UID, Scene, register
+from tests.support.network.ports import free_port
+from tests.support.registry.servers import until
+
+from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
+from rollbook_operator.webhook.core.startup_order import make_loopback_probe
+
+pytestmark = pytest.mark.slow
+
+
+class StartingPod(Scene):
+    """A scene whose sidecar reaches the registry through a proxy that can turn connections away."""
+
+    async def start_with_proxy(self, **settings):
+        await self.start(is_reported=False, **settings)
+        await self.sidecar.end()
+        self.is_open, self.delay, self._writers = True, 0, []
+        proxy = await asyncio.start_server(self._forward, "127.0.0.1", 0)
+        self.stack.callback(proxy.close)
+        self.stack.callback(self.cut_connections)
+        address, _, self._target = self.registry.address.rpartition(":")
+        self.hooks_port = free_port()
+        self._variables = {
+            "REGISTRY": f"{address}:{proxy.sockets[0].getsockname()[1]}",
+            "CACHE_DIR": str(self.directory / "cache"),
+            "HOOKS_PORT": str(self.hooks_port),
+        }
+
+    async def _forward(self, reader, writer):
+        async def copy(source, sink):
+            with contextlib.closing(sink), contextlib.suppress(OSError):
+                while data := await source.read(65536):
+                    sink.write(data)
+
+        if not self.is_open:
+            writer.close()
+            return
+        await asyncio.sleep(self.delay)
+        registry_reader, registry_writer = await asyncio.open_connection("127.0.0.1", self._target)
+        self._writers.append(writer)
+        await asyncio.gather(copy(reader, registry_writer), copy(registry_reader, writer))
+
+    def cut_connections(self):
+        for writer in self._writers:
+            writer.close()
+
+    async def restart_sidecar(self):
+        await self.sidecar.end()
+        await self.start_sidecar(**self._variables)
+
+    async def run_probe(self, *, waits=True):
+        """Run the sidecar's startup probe, and return its output, which is empty if it has passed."""
+        *options, program, target = make_loopback_probe(waits_for_registry=waits)["exec"]["command"][1:]
+        program = program.replace("8850", str(self.hooks_port))
+        status, _, errors = await run_to_completion(
+            "env", f"ROLLBOOK_IP={POD_IP}", sys.executable, *options, program, target
+        )
+        assert bool(status) is bool(errors)
+        return errors
+
+    async def start_container(self, started_at):
+        await self.report_pod(**{STARTED_KEY: str(started_at)})
+        pods = self.registry.catalog.groups.nacos_pods
+        await until(lambda: pods.find_pod(UID).report.entry.metadata[STARTED_KEY] == str(started_at))
+
+    async def turn_application_away(self):
+        # Periods have a resolution of one second, so let the previous step fall into an earlier one.
+        await asyncio.sleep(1)
+        self.is_open = False
+        assert (await self.http("GET", "/nacos/v1/cs/configs"))[0] == 503
+        self.is_open = True
+
+    async def is_reported(self):
+        await self.connect()
+        return bool((await self.as_operator("GET", "/client-problems"))["interrupted_starts"])
+
+
+@pytest.fixture
+async def pod(launcher, tmp_path):
+    async with contextlib.AsyncExitStack() as stack:
+        yield StartingPod(launcher, stack, tmp_path)
+
+
+async def start_application(pod, **settings):
+    await pod.start_with_proxy(**settings)
+    await pod.restart_sidecar()
+    await pod.start_container(int(time.time()) - 10)
+
+
+async def test_only_the_first_start_of_a_pod_waits_for_the_registry(pod):
+    await pod.start_with_proxy()
+    pod.is_open = False
+    for _ in range(2):
+        await pod.restart_sidecar()
+        assert (await pod.run_probe()).startswith("waiting for the Rollbook registry: ")
+    assert await pod.run_probe(waits=False) == ""
+    pod.is_open = True
+    async with asyncio.timeout(60):
+        while await pod.run_probe():
+            pass
+    pod.is_open = False
+    await pod.restart_sidecar()
+    assert await pod.run_probe() == ""
+
+
+async def test_an_application_that_was_turned_away_is_reported_until_it_restarts(pod):
+    await start_application(pod)
+    assert not await pod.is_reported()
+    await pod.turn_application_away()
+    assert await register(await pod.connect()) == 0
+    assert await pod.is_reported()
+    _, report, _ = await pod.registry.request("GET", "/client-problems", token=pod.key.token(uid="x"))
+    assert report["interrupted_starts"] == []
+
+    await pod.restart_sidecar()
+    pod.registry.server.nacos_context.relayed_pods._interrupted_periods.clear()
+    assert await pod.is_reported()
+    await pod.start_container(int(time.time()) + 1)
+    assert not await pod.is_reported()
+
+
+@pytest.mark.parametrize("step", ["register", "subscribe", "register over HTTP"])
+async def test_an_application_that_had_finished_starting_is_not_reported(pod, step):
+    await start_application(pod)
+    if step == "register":
+        assert await register(await pod.connect()) == 0
+    elif step == "subscribe":
+        await (await pod.connect()).subscribe()
+    else:
+        instance = {"serviceName": "orders", "namespaceId": "shop", "ip": POD_IP, "port": "8080"}
+        assert (await pod.http("POST", INSTANCE_PATH, headers={"Connection": "close"}, **instance))[0] == 200
+    await pod.turn_application_away()
+    await pod.restart_sidecar()
+    assert not await pod.is_reported()
+    # The registration does not vouch for a container that restarted after it.
+    await asyncio.sleep(1)
+    await pod.start_container(int(time.time()))
+    await pod.turn_application_away()
+    assert await pod.is_reported()
+
+
+async def test_a_connection_that_breaks_before_the_registration_is_an_interruption(pod):
+    await start_application(pod)
+    closed, broken = await pod.connect(), await pod.connect()
+    await closed.close()
+    assert not await pod.is_reported()
+    pod.cut_connections()
+    await broken.over()
+    assert await pod.is_reported()
+
+
+async def test_a_connection_that_takes_as_long_as_a_client_waits_is_an_interruption(pod):
+    await start_application(pod)
+    pod.delay = 2.5
+    await pod.connect()
+    pod.delay = 0
+    assert await pod.is_reported()
+
+
+async def test_a_sidecar_that_was_down_before_the_registration_is_an_interruption(pod):
+    await start_application(pod)
+    await pod.restart_sidecar()
+    assert await pod.is_reported()
+
+
+async def test_nothing_is_reported_if_configurations_are_disabled(pod):
+    await start_application(pod, configs=False)
+    await pod.turn_application_away()
+    assert not await pod.is_reported()
