@@ -1419,6 +1419,14 @@ def test_the_notes_start_with_a_warning_if_data_can_be_lost(notes):
     assert "WARNING" not in notes("--set=registry.persistence.enabled=true")
 
 
+def test_the_notes_show_the_namespace_rules_that_redirected_applications_need(notes):
+    servers = "--set=replacedNacosServers={nacos.infra}"
+    assert "kubernetesNamespaces" not in notes()
+    assert '"shop=dev/*"]' in notes(servers)
+    text = notes(servers, '--set-json=kubernetesNamespaces=["*=./*"]')
+    assert 'kubernetesNamespaces: ["*=./*","shop=public/*"]' in text
+
+
 def test_the_webhook_receives_the_replaced_servers(objects):
     servers = ["nacos.infra:8848", "nacos://a:8848,b", "[fd00::1]:8848"]
     webhook = objects({"replacedNacosServers": servers})["Deployment/rollbook-webhook"]

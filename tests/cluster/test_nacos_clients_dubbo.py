@@ -1,18 +1,21 @@
 """With `rollbook.io/nacos-client`, a Dubbo provider receives calls only while its pod is ready.
 
 Two consumers, one for each kind of discovery, call the providers continuously and without retries. Each test
-installs the chart with `values-nacos.yaml`.
+installs its own release.
 """
 
 from __future__ import annotations
 
 import contextlib
+import re
 
 import pytest
+from tests.support.network.certificates import Authority
 
 from scenes import etcd
 from scenes.java_pods import dubbo_consumers, dubbo_provider, java_files, under_load
-from scenes.release import CHART, RELEASE_NAMESPACE, installed
+from scenes.production import production_release
+from scenes.release import CHART, RELEASE_NAMESPACE, ROOT, installed
 from scenes.stage import Stage, wait_until
 from scenes.volumes import volumes
 
@@ -50,6 +53,32 @@ def test_dubbo_calls_follow_a_readiness_failure_rolling_updates_and_a_scale_down
         load.roll()
         load.scale(1)
         load.roll()
+    assert not load.problems()
+
+
+def test_dubbo_in_public_starts_the_first_time_with_the_values_from_the_guide(
+    files, cluster, images, kubectl, helm, namespace, tmp_path
+):
+    example = re.search(r"```yaml\n(.*?)```", (ROOT / "docs/guides/dubbo.md").read_text(), re.DOTALL)[1]
+    values = tmp_path / "values.yaml"
+    values.write_text(example.replace("shop=", f"{namespace}="))
+    properties = {"dubbo.registry.address": "nacos://nacos.infra.svc:8848"}
+    provider = dubbo_provider(files, ANNOTATED, replicas=1, properties=properties)
+    consumers = dubbo_consumers(files, ANNOTATED, properties=properties)
+    with (
+        production_release(
+            cluster, kubectl, helm, Authority(tmp_path), f"--values={values}", replicated=False
+        ),
+        under_load(Stage(kubectl, namespace), provider, *consumers) as load,
+    ):
+        assert [pod["status"]["containerStatuses"][0]["restartCount"] for pod in load.pods()] == [0] * 3
+        # A consumer does not register, but a later restart of the registry must not get it reported.
+        release = kubectl.within(RELEASE_NAMESPACE)
+        release("delete", "pod", "rollbook-registry-0")
+        release("rollout", "status", "statefulset/rollbook-registry", "--timeout=180s")
+        load.roll()
+        findings = release("exec", "deployment/rollbook-operator", "--", "rollbook", "doctor", check=False)
+        assert ("ok " in findings, f"pod {namespace}/" in findings) == (True, False), findings
     assert not load.problems()
 
 

@@ -28,7 +28,7 @@ from scenes.java_pods import (
     spring_provider,
     under_load,
 )
-from scenes.release import CHART, RELEASE_NAMESPACE, installed, upgrade
+from scenes.release import CHART, RELEASE_NAMESPACE, installed, stopped, upgrade
 from scenes.stage import Stage, wait_until
 from scenes.upgrades import build_revision
 from scenes.volumes import volumes
@@ -65,22 +65,6 @@ def files(cluster, tmp_path_factory):
 def install(cluster, images, kubectl, helm):
     with volumes(cluster, kubectl), contextlib.ExitStack() as stack:
         yield lambda *more, **options: stack.enter_context(installed(helm, VALUES, *more, **options))
-
-
-@contextlib.contextmanager
-def stopped(kubectl, workload):
-    """Remove the only pod of a component, and wait for a new one at the end of the block."""
-    release = kubectl.within(RELEASE_NAMESPACE)
-    release("scale", workload, "--replicas=0")
-    wait_until(
-        lambda: f"pod/{workload.partition('/')[2]}" not in release("get", "pods", "--output=name"),
-        what=f"{workload} terminates",
-        seconds=120,
-        every=1,
-    )
-    yield
-    release("scale", workload, "--replicas=1")
-    release("rollout", "status", workload, "--timeout=180s")
 
 
 def keep_calling_until(load, timestamp):

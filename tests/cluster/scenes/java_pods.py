@@ -67,6 +67,8 @@ def java_files(cluster, directory, *builds):
 def java_command(build, properties, *arguments):
     """Return the command that runs an application from `java_files` with the given system properties."""
     _, *options = BUILDS[build].command(Path("/files", build), Path("/tmp"))
+    # This option would override the snapshot directory that the webhook provides.
+    options.remove("-DJM.SNAPSHOT.PATH=/tmp")
     return [JAVA, *(f"-D{key}={value}" for key, value in properties.items()), *options, *arguments]
 
 

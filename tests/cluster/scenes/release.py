@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from clusters.tools import run
+from scenes.stage import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -63,6 +64,24 @@ def installed(helm: Callable[..., Any], *more: str, chart: Path = CHART) -> Iter
         yield
     finally:
         uninstall(helm)
+
+
+@contextlib.contextmanager
+def stopped(kubectl: Any, workload: str) -> Iterator[None]:
+    """Remove the only pod of a component, and wait for a new one at the end of the block."""
+    release = kubectl.within(RELEASE_NAMESPACE)
+    release("scale", workload, "--replicas=0")
+    try:
+        wait_until(
+            lambda: f"pod/{workload.partition('/')[2]}" not in release("get", "pods", "--output=name"),
+            what=f"{workload} terminates",
+            seconds=120,
+            every=1,
+        )
+        yield
+    finally:
+        release("scale", workload, "--replicas=1")
+        release("rollout", "status", workload, "--timeout=180s")
 
 
 def leftover_objects(kubectl: Callable[..., str], *, name: str, namespace: str) -> set[str]:

@@ -28,6 +28,7 @@ BUILD_TIMEOUT = 1200.0
 
 _GREETING = "../shared/src/shop/Greeting.java"
 _LIFECYCLE = "../shared/src/shop/Lifecycle.java"
+_HOXTON = ("-Dboot.version=2.3.12.RELEASE", "-Dcloud.version=Hoxton.SR12")
 
 
 class MissingError(Exception):
@@ -198,10 +199,10 @@ def _java(name: str, version: str) -> Build:
     )
 
 
-def _spring(name: str, version: str, *maven_options: str) -> Build:
+def _spring(name: str, version: str, *maven_options: str, sources: str = "spring") -> Build:
     return Build(
         name=name,
-        sources="spring",
+        sources=sources,
         inputs=("pom.xml", "src/shop/Application.java"),
         programs=("mvn", "java", "javac"),
         make=_make_java("src/shop/Application.java", f"-Dalibaba.version={version}", *maven_options),
@@ -278,11 +279,7 @@ BUILDS = {
         ),
         _spring("spring", "2023.0.3.4"),
         _spring("spring1", "2023.0.1.0"),
-        _spring(
-            "spring-ribbon",
-            "2.2.6.RELEASE",
-            *("-Dboot.version=2.3.12.RELEASE", "-Dcloud.version=Hoxton.SR12", "-P!loadbalancer"),
-        ),
+        _spring("spring-ribbon", "2.2.6.RELEASE", *_HOXTON, "-P!loadbalancer"),
         _spring("spring4", "2025.1.0.0", "-Dboot.version=4.0.10", "-Dcloud.version=2025.1.5"),
         _application("dubbo", "src/shop/Greeter.java"),
         _application("gateway", _GREETING),
@@ -291,13 +288,24 @@ BUILDS = {
             name="sentinel-gateway",
             make=_make_java("src/shop/Application.java", "-Psentinel"),
         ),
+        _spring("actuator-2023", "2023.0.3.2", sources="spring-actuator"),
+        _spring(
+            "actuator-2021",
+            "2021.0.5.0",
+            "-Dboot.version=2.6.13",
+            "-Dcloud.version=2021.0.5",
+            sources="spring-actuator",
+        ),
+        _spring("actuator-2.2", "2.2.6.RELEASE", *_HOXTON, sources="spring-actuator"),
         _pod_application("spring-pod", "spring-pod"),
         _pod_application("dubbo-pod", "dubbo", "src/shop/Greeter.java"),
     )
 }
 """The Nacos clients and applications by name. See ``tests/conformance/README.md`` for descriptions."""
 
-THOROUGH_BUILDS = frozenset({"go-old", "spring-ribbon", "spring4", "sentinel-gateway"})
+THOROUGH_BUILDS = frozenset(
+    {"go-old", "spring-ribbon", "spring4", "actuator-2021", "actuator-2.2", "sentinel-gateway"}
+)
 """The names in `BUILDS` that only thorough tests use. They are built only if such a test is selected."""
 
 GRPC_BUILDS = {
