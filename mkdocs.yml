@@ -88,6 +88,7 @@ nav:
       - guides/spring-boot.md
       - guides/dubbo.md
       - guides/nacos-rolling-updates.md
+      - guides/nacos-startup.md
       - guides/migrate-from-nacos.md
       - guides/import-from-nacos.md
   - Tools:
