@@ -23,8 +23,8 @@ preflight:
   requireSecrets: true
 tls:
   required: true
-# If you set your own rules, repeat this one, because Helm replaces lists. Applications that you redirect with
-# `replacedNacosServers` keep their Nacos namespaces, so they need rules such as "shop=public/*".
+# If you set your own rules, repeat this one at the end, because Helm replaces lists. Applications that you
+# redirect with `replacedNacosServers` keep their Nacos namespaces, so they need rules such as "shop=public/*".
 kubernetesNamespaces:
   - "*=./*"
 store:

@@ -36,7 +36,7 @@ logFormat: json
 audience: rollbook
 # -- Rules that restrict which services the pods in each Kubernetes namespace can register, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`, and `"*=./*"` maps every Kubernetes namespace to the Rollbook namespace of the same name. If empty, pods can register any service, and their Rollbook namespace defaults to `public`. See `docs/guides/access-control.md`.
 kubernetesNamespaces: []
-# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names lead to Rollbook, and applications keep their own Nacos namespaces. If `kubernetesNamespaces` has rules, add one for each of those namespaces, such as `shop=public/*`. See `docs/guides/nacos-applications.md`.
+# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names lead to Rollbook, and applications keep their own Nacos namespaces. Add a `kubernetesNamespaces` rule for each of those namespaces, such as `shop=public/*`, unless that list is empty and all applications use `public`. See `docs/guides/nacos-applications.md`.
 replacedNacosServers: []
 
 preflight:
@@ -108,7 +108,7 @@ networkPolicy:
   checks: []
 
 registry:
-  # -- Number of registry replicas. Use an odd number up to 9. While a single replica restarts, a Spring application's first call to a service fails. To run more than one, start from `values-ha.yaml`. To scale an existing installation, follow `docs/guides/high-availability.md`.
+  # -- Number of registry replicas. Use an odd number up to 9. With only one replica, a Spring application's first call to a service fails during a registry restart. To run more replicas, start from `values-ha.yaml`. To scale an existing installation, follow `docs/guides/high-availability.md`.
   replicas: 1
   # -- Stop all registry replicas except the first, without restarting it. Set this for one upgrade before you lower `registry.replicas` to 1; see `docs/guides/change-topology.md`.
   scaleDown: false

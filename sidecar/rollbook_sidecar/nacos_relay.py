@@ -1,7 +1,7 @@
 """Relays the application's Nacos connections from loopback to the registry, with the pod's credentials.
 
-The relay copies bytes and does not parse the Nacos protocols, although it searches them for the application's
-registration. Its own protocol is described in ``rollbook_common.net.nacos_relay``.
+The relay copies bytes and does not parse the Nacos protocols, although it scans the application's requests to
+detect a registration. Its own protocol is described in ``rollbook_common.net.nacos_relay``.
 """
 
 from __future__ import annotations
@@ -44,14 +44,15 @@ TOKEN_CHECK_INTERVAL: Final = 5.0
 """Seconds between checks for a renewed token. The kubelet renews a token minutes before it expires."""
 
 SLOW_CONNECTION_TIME: Final = 2.0
-"""A slower connection interrupts the application, whose client gives up on a request after 3 seconds."""
+"""Connecting for longer than this is an interruption, because Nacos clients time out after 3 seconds."""
 
 _TLS_HANDSHAKE_START: Final = b"\x16\x03"
 
 _REGISTRATION: Final = re.compile(rb"InstanceRequest|SubscribeServiceRequest|/ns/instance")
-"""Matches the gRPC and HTTP requests that register or subscribe, since a caller may never register.
+"""Matches the gRPC and HTTP requests that register or subscribe.
 
-Spring and Dubbo send these requests only after they have read their configurations.
+Spring and Dubbo send these requests only after they have read their configurations. Subscriptions are
+included because some applications only call services and never register.
 """
 
 _OLD_REGISTRY: Final = (
@@ -101,8 +102,8 @@ class NacosRelay:
             stack.push_async_callback(self._abort_connections)
             for port, subprotocol in self._subprotocols.items():
                 accept = functools.partial(self._accept_connection, subprotocol)
-                # Also listen on ::1, because some clients resolve localhost only to that address. Only the
-                # first address exists everywhere, so other failures are ignored unless the port is in use.
+                # Also listen on ::1, because some clients resolve localhost only to that address. Only
+                # 127.0.0.1 exists on every host, so other failures are ignored unless the port is in use.
                 for host in (relay.RELAY_HOST, relay.SECOND_RELAY_HOST, "::1"):
                     try:
                         stack.callback((await asyncio.start_server(accept, host, port)).close)

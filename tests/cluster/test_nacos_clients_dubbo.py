@@ -56,7 +56,7 @@ def test_dubbo_calls_follow_a_readiness_failure_rolling_updates_and_a_scale_down
     assert not load.problems()
 
 
-def test_dubbo_in_public_starts_the_first_time_with_the_values_from_the_guide(
+def test_dubbo_starts_without_a_restart_in_the_public_namespace_with_the_documented_values(
     files, cluster, images, kubectl, helm, namespace, tmp_path
 ):
     example = re.search(r"```yaml\n(.*?)```", (ROOT / "docs/guides/dubbo.md").read_text(), re.DOTALL)[1]
@@ -72,7 +72,7 @@ def test_dubbo_in_public_starts_the_first_time_with_the_values_from_the_guide(
         under_load(Stage(kubectl, namespace), provider, *consumers) as load,
     ):
         assert [pod["status"]["containerStatuses"][0]["restartCount"] for pod in load.pods()] == [0] * 3
-        # A consumer does not register, but a later restart of the registry must not get it reported.
+        # Consumers never register. Check that a later registry restart does not cause them to be reported.
         release = kubectl.within(RELEASE_NAMESPACE)
         release("delete", "pod", "rollbook-registry-0")
         release("rollout", "status", "statefulset/rollbook-registry", "--timeout=180s")

@@ -1,6 +1,7 @@
-"""A Spring application starts with its real settings or is reported, whenever the registry restarts.
+"""No matter when the registry restarts, a Spring application either loads its configuration or is reported.
 
-The application reads the setting `database` once. Its jar contains `packaged`, and the registry has `real`.
+The application reads the setting `database` once. The default in its jar is `packaged`, and the value in the
+registry is `real`.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ REGISTRY = "statefulset/rollbook-registry"
 OUTAGE_SECONDS = 60
 STEP_PORT = 8081
 OLD_BUILD = "actuator-2.2"
-"""Its Nacos client, 1.4, uses HTTP and does not read the variable JM_SNAPSHOT_PATH."""
+"""This build has Nacos client 1.4, which uses HTTP and does not read the variable JM_SNAPSHOT_PATH."""
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +72,7 @@ def run_doctor(release):
 
 
 class Application:
-    """The only pod of a Deployment. Unless it is probed, the test controls the steps of its start."""
+    """The only pod of a Deployment. If it has no probes, the test controls each step of its startup."""
 
     def __init__(self, stage, files, name, build, mode, *, is_probed=False):
         self.stage, self._name = stage, name
@@ -240,7 +241,7 @@ def test_a_rollout_fails_no_call_if_only_an_exporter_has_a_probe(shop, cluster, 
 
 @pytest.mark.thorough
 def test_the_shutdown_wait_of_spring_fits_in_the_default_grace_period(shop, release, cluster, tmp_path):
-    """Spring Cloud Alibaba 2025 waits ten seconds after the drain, which is longest without the registry."""
+    """Spring Cloud Alibaba 2025 waits ten seconds after the drain, even if the drain has timed out."""
 
     def measure_shutdown(pod):
         # The finalizer keeps the pod's last status, which shows whether the kubelet had to kill it.

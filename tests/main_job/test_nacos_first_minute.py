@@ -143,7 +143,7 @@ async def test_an_application_that_had_finished_starting_is_not_reported(pod, st
     await pod.turn_application_away()
     await pod.restart_sidecar()
     assert not await pod.is_reported()
-    # The registration does not vouch for a container that restarted after it.
+    # An earlier registration does not prevent a restarted container from being reported.
     await asyncio.sleep(1)
     await pod.start_container(int(time.time()))
     await pod.turn_application_away()
@@ -160,7 +160,7 @@ async def test_a_connection_that_breaks_before_the_registration_is_an_interrupti
     assert await pod.is_reported()
 
 
-async def test_a_connection_that_takes_as_long_as_a_client_waits_is_an_interruption(pod):
+async def test_a_slow_connection_is_an_interruption(pod):
     await start_application(pod)
     pod.delay = 2.5
     await pod.connect()
@@ -168,7 +168,7 @@ async def test_a_connection_that_takes_as_long_as_a_client_waits_is_an_interrupt
     assert await pod.is_reported()
 
 
-async def test_a_sidecar_that_was_down_before_the_registration_is_an_interruption(pod):
+async def test_a_sidecar_restart_before_the_registration_is_an_interruption(pod):
     await start_application(pod)
     await pod.restart_sidecar()
     assert await pod.is_reported()

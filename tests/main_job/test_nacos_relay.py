@@ -398,7 +398,7 @@ async def test_a_denial_names_what_would_grant_access(scene):
 
 
 @pytest.mark.parametrize("is_dubbo", [True, False])
-async def test_a_pod_outside_its_namespaces_is_told_only_the_missing_rule(scene, is_dubbo):
+async def test_a_denial_suggests_only_a_namespace_rule_if_no_role_is_needed(scene, is_dubbo):
     await scene.start(variables={"NACOS_DUBBO": str(is_dubbo).lower()})
     client = await scene.connect()
     await ask_about_config(client, "ConfigQueryRequest", "dubbo.properties", "dubbo", "")

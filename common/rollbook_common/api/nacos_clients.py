@@ -114,7 +114,7 @@ class InterruptedStart(msgspec.Struct, frozen=True, kw_only=True):
     def describe(self) -> str:
         time = dt.datetime.fromtimestamp(self.started_at, dt.UTC)
         return (
-            f"the application could not reach the registry during its start at {time:%Y-%m-%d %H:%M:%S} UTC, "
+            f"the application could not reach the registry after it started at {time:%Y-%m-%d %H:%M:%S} UTC, "
             "so it may be running with its packaged defaults or with outdated configurations"
         )
 

@@ -2,11 +2,13 @@
 
 Spring only logs a warning if it cannot read a configuration, and then runs with the defaults in its jar.
 
-No single component can detect this. The sidecar's relay knows when it interrupted the application and when
-the application registered, but not when a container restarted. It therefore records *interrupted periods*,
-each of which ends with an interruption and contains no registration, and sends them with every connection.
+No single component can detect this. The sidecar's relay observes when the application cannot reach the
+registry (an *interruption*) and when it registers or subscribes, but not when its container restarts. The
+sidecar therefore records *interrupted periods*, which it sends with every relayed connection. Each period
+reaches back from an interruption to the previous registration, or by `MAX_STARTUP_TIME` if that is shorter.
+
 The operator reports when the pod's containers started, and the registry checks whether one of them started
-within a period. A restart moves that time out of the period, so nothing has to be cleared.
+within a period. A restarted container has a later start time, so its warning ends without any cleanup.
 
 All times are whole Unix seconds from the clock of the pod's node.
 """
@@ -23,7 +25,7 @@ PERIODS_FIELD: Final = "interrupted"
 """The field of the relay's client header that contains the periods."""
 
 MAX_STARTUP_TIME: Final = 300
-"""Seconds after which an application that never registers is assumed to have read its configurations."""
+"""An application is assumed to have read its configurations this many seconds after it starts."""
 
 MAX_PERIODS: Final = 16
 MAX_PERIODS_LENGTH: Final = MAX_PERIODS * len("1800000000-1800000000,")

@@ -28,5 +28,5 @@ def list_application_candidates(
 
 
 def find_main_container(metadata: Mapping[str, Any], spec: Mapping[str, Any]) -> str:
-    """Return the name of the pod's default container, as chosen by ``kubectl logs``."""
+    """Return the name of the container that is most likely to run the application."""
     return next((each.get("name", "") for each in list_application_candidates(metadata, spec)), "")

@@ -177,8 +177,8 @@ class PodConfig:
         sidecar_resources: Quantities keyed by section and resource, such as ``("requests", "cpu")``.
         sidecar_settings: Values of sidecar settings, keyed by field name, that override the chart's.
         nacos_clients: The frameworks through which the application registers itself or calls services.
-        wait_for_registry: Whether a Nacos application's start waits for the registry. If ``None``, it waits
-            unless the pod needs one of its own containers to reach the registry.
+        wait_for_registry: Whether a Nacos application waits for the registry before it starts. If ``None``,
+            it waits unless the sidecar may need a regular container, such as a mesh proxy, to connect.
         xds: Whether the sidecar serves xDS to the pod's gRPC clients.
         configs: Configurations to mount as files, in the syntax that the sidecar expects.
         configs_path: Mount path of the configuration files in the application's containers.

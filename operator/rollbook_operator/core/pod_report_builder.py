@@ -110,7 +110,8 @@ def needs_default_gate(metadata: Mapping[str, Any], spec: Mapping[str, Any], con
 
 def has_default_gate(pod: Mapping[str, Any]) -> bool:
     config = parse_annotations(pod)
-    return not isinstance(config, list) and needs_default_gate(pod["metadata"], pod["spec"], config)
+    # Ignore the default container, because Istio's webhook can name one after the gate has been added.
+    return not isinstance(config, list) and needs_default_gate({}, pod["spec"], config)
 
 
 def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
@@ -135,9 +136,10 @@ def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def _list_start_times(pod: Mapping[str, Any]) -> Iterator[int]:
-    """Yield when the application's running container started.
+    """Yield the start times of the running containers that could be the application.
 
-    A pod's containers start together, so the main container represents all of them until one restarts.
+    A pod's containers start together, so a container other than the main one is included only if it has
+    restarted.
     """
     statuses = {each["name"]: each for each in (pod.get("status") or {}).get("containerStatuses") or ()}
     for position, container in enumerate(list_application_candidates(pod["metadata"], pod["spec"])):

@@ -1,10 +1,10 @@
 """Changes the Spring defaults that would fail calls during a rolling update or a registry outage.
 
-Spring Cloud LoadBalancer and Ribbon cache a list for 35 and 30 seconds. The Nacos client acknowledges a
-change immediately, so these caches must expire within the linger time.
+Spring Cloud LoadBalancer and Ribbon cache instance lists for 35 and 30 seconds, respectively. The Nacos
+client acknowledges a change immediately, so these caches must expire within the linger time.
 
-Up to version 2023.0.3.2, Spring Cloud Alibaba fails ``/actuator/health`` while the registry is down, so the
-probes of all pods would fail together.
+In Spring Cloud Alibaba 2023.0.3.2 and earlier, ``/actuator/health`` reports a failure while the registry is
+down, so the probes of all pods would fail together.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ RIBBON_VARIABLE: Final = {"name": "RIBBON_SERVERLISTREFRESHINTERVAL", "value": "
 HEALTH_VARIABLES: Final = (
     {"name": "MANAGEMENT_HEALTH_NACOSDISCOVERY_ENABLED", "value": "false"},
     {"name": "MANAGEMENT_HEALTH_NACOSCONFIG_ENABLED", "value": "false"},
-    # This indicator stays up, but its retries can take longer than a probe's default timeout of one second.
+    # This indicator still reports UP, but its retries can exceed a probe's default timeout of one second.
     {"name": "SPRING_CLOUD_DISCOVERY_CLIENT_HEALTHINDICATOR_ENABLED", "value": "false"},
-    # Otherwise, an application does not start if one of its health groups names a disabled indicator.
+    # Without this setting, an application fails to start if a health group names a disabled indicator.
     {"name": "MANAGEMENT_ENDPOINT_HEALTH_VALIDATEGROUPMEMBERSHIP", "value": "false"},
 )
 

@@ -43,7 +43,8 @@ class HookApi:
 
         Args:
             get_waiting_reason: Returns why the application cannot start yet, or an empty string.
-            check_registry: Does the same for a probe that also waits for the registry.
+            check_registry: Returns why the application must still wait for the registry, or an empty string.
+                It is called only for ``/startup?registry``.
         """
         self.is_unauthenticated = not secret
         self._drain = drain

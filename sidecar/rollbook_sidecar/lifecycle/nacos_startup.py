@@ -1,4 +1,4 @@
-"""Holds a new Nacos application back until the registry is reachable, and records its interruptions."""
+"""Delays the start of a Nacos application until the registry is reachable, and records later failures."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ class _State(msgspec.Struct, frozen=True):
 class NacosStartup:
     """Owns what the sidecar knows about the start of its pod's Nacos application.
 
-    The state is saved in the cache directory, which lasts as long as the pod's containers do. A restarted
-    sidecar therefore neither waits again nor forgets an interruption. A pod with ``hostIPC`` has no such
-    directory, so its restarted sidecar behaves like a new one.
+    The state is saved in the cache directory, which survives container restarts. A restarted sidecar
+    therefore neither waits again nor forgets an interruption. A pod with ``hostIPC`` has no such directory,
+    so its restarted sidecar behaves like a new one.
     """
 
     def __init__(self, cache_dir: Path | None, *, wall: Callable[[], float] = time.time) -> None:
@@ -52,12 +52,12 @@ class NacosStartup:
         except (OSError, msgspec.MsgspecError):
             self._save_state()
         else:
-            # The application could not connect while the sidecar was down. Exclude the current second,
-            # because a container that is waiting for this sidecar can start within it.
+            # The application could not connect while the sidecar was down. Exclude the current second, so
+            # that a container that starts right after this sidecar is not reported.
             self.note_interruption(seconds_ago=1)
 
     def check_registry(self, connection_error: str) -> str:
-        """Return why the application cannot start yet. After the first empty result, it is always empty."""
+        """Return why the application cannot start yet. Once the wait has ended, return an empty string."""
         if not connection_error:
             self._update_state(has_waited=True)
         return "" if self._state.has_waited else f"waiting for the Rollbook registry: {connection_error}"

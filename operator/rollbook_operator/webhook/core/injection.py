@@ -493,7 +493,7 @@ def _create_container_patch(
     patch: list[PatchOperation] = []
     made = make_sidecar_container(config, settings, drain_secret, times, default_namespace)
     made["securityContext"] = make_security_context(metadata, spec, order.before)
-    # The probe for configuration files already runs in the container, and waits for the registry.
+    # A pod with configuration files has its own exec probe, which already waits for the registry.
     if (order.before or waits_for_registry) and not config.configs:
         made["startupProbe"] = startup_order.make_loopback_probe(waits_for_registry=waits_for_registry)
     made["env"] += extra_variables
@@ -544,8 +544,8 @@ def _find_warnings(spec: Mapping[str, Any], times: TerminationTimes, xds_port: i
         )
     taken = list_application_ports(spec) & {LOOKUP_PORT, HOOKS_PORT, xds_port}
     warnings += [
-        f"rollbook: a container declares or probes port {port}, which is reserved for the sidecar; an "
-        "application cannot listen on it, so choose another port"
+        f"rollbook: a container port or probe uses port {port}, which is reserved for the sidecar; move "
+        "the application to another port"
         for port in sorted(taken)
     ]
     return warnings

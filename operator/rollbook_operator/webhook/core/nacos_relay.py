@@ -49,7 +49,7 @@ def plan_relay(
         return plan
     if taken := list_application_ports(spec) & {RELAY_PORT, RELAY_PORT + GRPC_PORT_OFFSET}:
         plan.warnings.append(
-            f"{NACOS_CLIENT}: a container declares or probes port {min(taken)}, so the sidecar does not "
+            f"{NACOS_CLIENT}: a container port or probe uses port {min(taken)}, so the sidecar does not "
             "relay Nacos connections; set the registry's address in the application"
         )
         return plan

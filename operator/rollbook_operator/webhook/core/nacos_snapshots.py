@@ -1,4 +1,4 @@
-"""Gives each Java container a volume in which its Nacos client's snapshot survives a restart.
+"""Adds a volume to each container of a Spring or Dubbo pod, so that the Nacos snapshot survives a restart.
 
 The client saves every configuration that it reads, and falls back to that snapshot if the registry is
 unreachable. Configurations can contain passwords, so each container has a memory-backed volume of its own.
@@ -22,7 +22,7 @@ SNAPSHOT_VARIABLE: Final = {"name": "JM_SNAPSHOT_PATH", "value": "/rollbook"}
 SNAPSHOT_DIR: Final = f"{SNAPSHOT_VARIABLE['value']}/nacos"
 
 ROOT_SNAPSHOT_DIR: Final = "/root/nacos/config"
-"""Clients before 2.2 ignore the variable and use the home directory, which is known only for root."""
+"""Clients older than 2.2 always use the home directory, which the webhook can predict only for root."""
 
 _VOLUME_SIZE_MIB: Final = 64
 

@@ -113,9 +113,10 @@ def create_alias_patch(
         if kept:
             aliases.append({**alias, "hostnames": kept})
     by_address = {alias.get("ip"): alias for alias in aliases}
-    # Server-side apply identifies an alias by its address, and replaces all of its names. If the pod's own
-    # alias were extended, applying the pod again would be rejected as a change of its spec. Nobody applies a
-    # controller's pods, so they keep the address on which older sidecars listen too.
+    # Server-side apply treats the aliases for one IP address as a single entry. If the webhook added names to
+    # the pod's own entry, the next apply would try to remove them, and Kubernetes would reject that change. A
+    # standalone pod therefore uses a second address. Pods that a controller creates are never applied, so
+    # they use 127.0.0.1, which also works with older sidecars.
     can_be_applied = not metadata.get("ownerReferences")
     address = SECOND_RELAY_HOST if RELAY_HOST in by_address and can_be_applied else RELAY_HOST
     if alias := by_address.get(address):

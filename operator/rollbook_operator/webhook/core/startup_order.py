@@ -92,7 +92,8 @@ def should_wait_for_registry(order: StartupOrder, config: PodConfig, registry: s
     """Return whether the pod's other containers should start only once the registry is reachable."""
     if config.wait_for_registry is not None:
         return config.wait_for_registry
-    # A proxy that is a regular container starts only after the wait, which therefore might never end.
+    # Regular containers start only after the wait ends, so the pod would wait forever if the sidecar needed
+    # one of them to reach the registry.
     has_late_proxy = any(map(is_mesh_proxy, order.spec.get("containers") or []))
     has_late_forwarder = _is_forwarded_in_pod(order.spec, registry) and not order.before
     return not (has_late_proxy or has_late_forwarder)
@@ -102,7 +103,7 @@ def make_loopback_probe(*, waits_for_registry: bool = False) -> dict[str, Any]:
     """Build a startup probe that runs inside the sidecar's container.
 
     Unlike an HTTP probe, it cannot be rejected by a mesh proxy, and the kubelet shows its output in the pod's
-    Events. Older sidecars ignore the query, so they do not wait.
+    Events. Older sidecars ignore the ``?registry`` query, so they do not wait for the registry.
     """
     target = _WAITING_TARGET if waits_for_registry else "/startup"
     return {

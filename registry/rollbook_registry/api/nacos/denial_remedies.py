@@ -53,8 +53,9 @@ def _describe_missing_rule(identity: ClientIdentity, namespace: str) -> str:
     own = identity.kubernetes_namespace
     return (
         f'{_ADD_RULE} "{own}={namespace}/*" to the chart value kubernetesNamespaces, run helm upgrade, and '
-        'restart the application. Helm replaces lists, so repeat the existing rules, such as "*=./*". The '
-        f"new rule lets all pods in {own} register services and read configurations in {namespace}."
+        "restart the application. Helm replaces the whole list, so include your existing rules, such as "
+        f'"*=./*". The new rule lets all pods in the Kubernetes namespace {own} register services and read '
+        f"configurations in the Rollbook namespace {namespace}."
     )
 
 

@@ -158,7 +158,7 @@ class RelayedPods:
         return problems
 
     def record_interruptions(self, uid: str, periods: str) -> None:
-        """Remember the periods in which a sidecar's relay interrupted an unregistered application."""
+        """Store the interrupted periods that a pod's sidecar reported (see ``interrupted_starts``)."""
         self._interrupted_periods.pop(uid, None)
         self._interrupted_periods[uid] = periods[:MAX_PERIODS_LENGTH]
         if len(self._interrupted_periods) > MAX_INTERRUPTED_PODS:

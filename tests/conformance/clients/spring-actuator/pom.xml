@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- The last Spring Cloud Alibaba that enables its health indicators by default. src/ is compiled by javac. -->
+<!-- Spring Cloud Alibaba with Actuator, in a release that enables its health indicators by default. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>rollbook</groupId>

@@ -37,7 +37,7 @@ def test_an_application_that_registers_in_the_second_of_its_start_is_not_reporte
     assert find_interrupted_start(format_periods(periods), str(EPOCH)) is None
 
 
-def test_the_interrupted_start_of_a_pod_outlasts_any_number_of_outages():
+def test_an_interrupted_start_is_still_reported_after_many_later_outages():
     periods = add_interruption([], registered_at=0, now=EPOCH + 5)
     for day in range(1, 100):
         periods = add_interruption(periods, registered_at=EPOCH + 10, now=EPOCH + day * 86_400)

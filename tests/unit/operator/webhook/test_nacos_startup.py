@@ -67,7 +67,7 @@ def test_a_pod_does_not_wait_by_default_if_its_proxy_starts_after_the_wait():
     assert not waits(admit(APP, {"name": "forwarder"}, spec__hostAliases=forwarded))
 
 
-def test_the_wait_follows_a_proxy_that_another_webhook_adds_later():
+def test_the_wait_is_reconsidered_when_another_webhook_adds_a_proxy():
     regular, native = admit(APP), admit(APP)
     regular["spec"]["containers"].append(LATE_PROXY)
     native["spec"]["initContainers"].append(LATE_PROXY | {"restartPolicy": "Always"})

@@ -126,7 +126,7 @@ def test_an_existing_alias_of_a_replaced_name_is_overridden():
     }
 
 
-def test_the_pods_own_loopback_alias_is_neither_duplicated_nor_changed_under_an_applier():
+def test_an_existing_loopback_alias_is_extended_only_if_the_pod_has_an_owner():
     own = {"ip": "127.0.0.1", "hostnames": ["cache", "nacos"]}
     applied = admit("nacos", spec__hostAliases=[own])
     assert applied["spec"]["hostAliases"] == [own, {"ip": "127.0.0.2", "hostnames": IN_SHOP}]
