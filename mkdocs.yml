@@ -84,6 +84,7 @@ nav:
       - guides/notifications.md
       - guides/configmaps.md
   - Nacos applications:
+      - guides/containers.md
       - guides/nacos-applications.md
       - guides/spring-boot.md
       - guides/dubbo.md

@@ -27,6 +27,7 @@
       "Beta release", "Beta publish", "Gray release", "Grey release", "Grayscale release", "Greyscale release",
     ],
     "guides/console.html": ["UI", "GUI"],
+    "guides/containers.html": ["Docker", "Podman"],
     "guides/high-availability.html": ["Cluster mode", "Clustering", "Raft"],
     "guides/install.html": ["Installation", "Deploy"],
     "guides/manifests.html": ["GitOps"],

@@ -7,6 +7,7 @@ visitor's browser.
 from __future__ import annotations
 
 import ipaddress
+import re
 from typing import TYPE_CHECKING, Final
 
 from rollbook.caches import bounded_cache
@@ -15,7 +16,17 @@ from rollbook.errors import Problem
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-_PRIVATE_SUFFIXES: Final = (".internal", ".localdomain")
+_PRIVATE_SUFFIXES: Final = (
+    ".internal",
+    ".localdomain",
+    ".dns.podman",
+    ".orb.local",
+    ".svc",
+    ".cluster.local",
+)
+
+_NETWORK_SUFFIX: Final = re.compile(r"(?!xn--)[^_-]*[_-]")
+"""Matches a label that cannot be a top-level domain, like the container network in ``nacos.shop_default``."""
 
 SERVICE_HOST_SUFFIX: Final = ".rollbook"
 
@@ -69,6 +80,8 @@ def is_allowed_host(host: bytes | None, allowed_hosts: Collection[str]) -> bool:
     if not host or _is_address_or_own_name(host):
         return True
     name = _strip_port(host)
+    if _NETWORK_SUFFIX.match(name.rpartition(".")[2]):
+        return True
     return "." not in name or name.endswith(_PRIVATE_SUFFIXES) or name in allowed_hosts
 
 

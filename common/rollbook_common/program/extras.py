@@ -41,14 +41,17 @@ def check_extra_packages(extra: str) -> None:
 def format_install_hint(*extras: str) -> str:
     """Explain how to install the dependencies of some extras.
 
-    Rollbook is not published on a package index, where anyone could claim its name, so both commands must
+    Rollbook is not published on a package index, where anyone could claim its name, so every command must
     install from a path.
     """
     names = ",".join(extras)
     return (
         "To install the missing packages, run one of these commands:\n"
         f"  In a source checkout:      pip install '.[{names}]'\n"
-        f"  Next to the release wheel: pip install './rollbook-{__version__}-py3-none-any.whl[{names}]'"
+        f"  Next to the release wheel: pip install './rollbook-{__version__}-py3-none-any.whl[{names}]'\n"
+        f"  With uv, in a checkout:    uv tool install --reinstall '.[{names}]'\n"
+        f"  With pipx, in a checkout:  pipx install --force '.[{names}]'\n"
+        "uv and pipx replace the installation, so also list any extras that you already use."
     )
 
 

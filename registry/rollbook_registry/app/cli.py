@@ -13,7 +13,7 @@ import os
 import signal
 import sys
 import time
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 import structlog
@@ -22,12 +22,16 @@ from rollbook import __version__
 from rollbook.errors import Problem
 from rollbook_common.program import logs
 from rollbook_common.settings.declarations import OptionGroup, settings_command
+from rollbook_registry.app.nacos_variables import find_login_request
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 from rollbook_registry.runtime.garbage_collection import GarbageCollector
 from rollbook_registry.runtime.heap_trimming import HeapTrimmer
 from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -39,7 +43,9 @@ FAILED_SHUTDOWN_TIMEOUT: Final = 20.0
 """Seconds to allow for shutdown after a task has failed, because shutdown may be waiting for that task."""
 
 
-async def run_registry(settings: RegistrySettings) -> int:
+async def run_registry(
+    settings: RegistrySettings, make_server: Callable[..., RegistryServer] = RegistryServer
+) -> int:
     """Serve until a signal arrives or an essential task fails, and return the exit status."""
     stop = asyncio.Event()
     starting = asyncio.current_task()
@@ -62,7 +68,7 @@ async def run_registry(settings: RegistrySettings) -> int:
     # GarbageCollector enables them again once the server is running.
     gc.disable()
     try:
-        async with RegistryServer(settings, supervisor=supervisor) as server:
+        async with make_server(settings, supervisor=supervisor) as server:
             starting = None
             metrics, services = server.runtime_metrics, server.registry.catalog.services
             trimmer = HeapTrimmer()
@@ -203,13 +209,25 @@ def main(settings: RegistrySettings) -> None:
     if click.get_current_context().meta.get(_NOTIFY_TEST_KEY):
         _test_notifications(settings)
         return
+    if (variable := find_login_request(os.environ)) and not settings.needs_login:
+        log.warning(
+            "nacos_variable_ignored",
+            variable=variable,
+            effect="this registry does not read the variables of Nacos, so Nacos clients need no login",
+            remedy="set --auth users and --nacos-admin-password-file",
+        )
+    serve(settings)
+
+
+def serve(settings: RegistrySettings, make_server: Callable[..., RegistryServer] = RegistryServer) -> None:
+    """Run a registry until it stops, and exit the process if it has failed."""
     try:
         if sys.platform == "win32":
-            status = asyncio.run(run_registry(settings))
+            status = asyncio.run(run_registry(settings, make_server))
         else:
             import uvloop  # noqa: PLC0415  # uvloop is not available on Windows
 
-            status = uvloop.run(run_registry(settings))
+            status = uvloop.run(run_registry(settings, make_server))
     except Problem as problem:
         log.error("cannot_start", error=problem.detail)  # noqa: TRY400  # a traceback would not help
         sys.exit(EXIT_USAGE)

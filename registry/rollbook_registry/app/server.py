@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Self
 import structlog
 
 from rollbook.errors import Problem
-from rollbook_common.net.nacos_relay import GRPC_SUBPROTOCOL, HTTP_SUBPROTOCOL
+from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, GRPC_SUBPROTOCOL, HTTP_SUBPROTOCOL
 from rollbook_registry.api.http.audit_events import audit_fast_path, audit_requests
 from rollbook_registry.api.http.serving.aiohttp_routes import make_aiohttp_route
 from rollbook_registry.api.http.serving.fast_path import FastPath
@@ -35,7 +35,11 @@ from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded, Servi
 from rollbook_registry.naming.reports.record_creators import warn_of_unowned_records
 from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor, start_essential_task, stop_task
-from rollbook_registry.storage.directory_lock import keep_out_older_versions, lock_directory
+from rollbook_registry.storage.directory_lock import (
+    keep_out_older_versions,
+    lock_directory,
+    make_data_directory,
+)
 from rollbook_registry.storage.sqlite.local_socket import serve_store_socket, serve_summary_socket
 from rollbook_registry.storage.store_factory import RefusingStore
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
@@ -144,7 +148,7 @@ class RegistryServer(RegistryComponents):
 
     async def _start(self) -> None:
         settings = self.settings
-        settings.data_dir.mkdir(parents=True, exist_ok=True)
+        make_data_directory(settings.data_dir)
         authenticator = await self._stack.enter_async_context(
             open_authenticator(settings, settings.data_dir, self.logins, self._kube_api)
         )
@@ -212,6 +216,14 @@ class RegistryServer(RegistryComponents):
             identity="required" if authenticator else "not required",
             connections=max_connections,
         )
+        expected_port = settings.http_port + GRPC_PORT_OFFSET
+        has_default_grpc_port = settings.serves_nacos_grpc and settings.grpc_port == type(settings).grpc_port
+        if has_default_grpc_port and settings.http_port and settings.grpc_port != expected_port:
+            log.warning(
+                "grpc_port_mismatch",
+                effect=f"Nacos clients look for gRPC on port {expected_port}, 1000 above --http-port",
+                remedy=f"set --grpc-port {expected_port}, unless you map the ports to other numbers",
+            )
         if max_connections < settings.max_connections:
             log.warning(
                 "few_descriptors",
@@ -287,12 +299,15 @@ class RegistryServer(RegistryComponents):
                 effect="the store mixes old and new records, and backups fail",
                 remedy="unless the import is still running, repeat it",
             )
-        await self.logins.users.prepare_first_administrator(settings.nacos_admin_password_file)
+        await self._prepare_first_administrator()
         if settings.has_anonymous_clients:
             await self.record_service.run_when_store_current(
                 lambda: warn_of_unowned_records(self.registry.catalog.durable_records),
                 "records without a creator",
             )
+
+    async def _prepare_first_administrator(self) -> None:
+        await self.logins.users.prepare_first_administrator(self.settings.nacos_admin_password_file)
 
     async def _guard_store(self) -> None:
         if not isinstance(self.record_store, RefusingStore):

@@ -57,7 +57,7 @@ class FirstAdministrator:
     async def apply_password_file(self, password_file: Path | None) -> None:
         if password_file is not None and self._has_no_users():
             try:
-                password = await asyncio.to_thread(_read_password_file, password_file)
+                password = await asyncio.to_thread(read_password_file, password_file)
                 await self._create_first_user(FIRST_ADMINISTRATOR, password)
             except (OSError, ValueError, Problem) as error:
                 if isinstance(error, Problem) and error.code == "conflict" and not self._has_no_users():
@@ -102,7 +102,7 @@ class FirstAdministrator:
             return False
         try:
             password = password_rules.normalize_password(
-                await asyncio.to_thread(_read_password_file, password_file)
+                await asyncio.to_thread(read_password_file, password_file)
             )
         except (OSError, ValueError, Problem):
             # The file is only needed for the first start, so it may have been deleted since.
@@ -164,14 +164,14 @@ def check_password_file(path: Path) -> None:
     """Raise a `Problem` if a registry without users could not create its administrator from this file."""
     flag = "--nacos-admin-password-file"
     try:
-        password_rules.check_new_password(_read_password_file(path))
+        password_rules.check_new_password(read_password_file(path))
     except (OSError, ValueError, Problem) as error:
         reason = getattr(error, "strerror", None) or str(error)
         detail = f"cannot use {flag} {path}: {reason}; if the registry already has users, omit the flag"
         raise Problem("bad_value", detail, field=flag) from None
 
 
-def _read_password_file(path: Path) -> str:
+def read_password_file(path: Path) -> str:
     """Read a password file, dropping the final line ending and any blank lines after it."""
     with path.open("rb") as file:
         # Read enough for the longest password in UTF-32, which uses four bytes per character.

@@ -16,7 +16,7 @@ from rollbook_registry.auth.core.user_records import (
     UserChange,
     check_username,
 )
-from rollbook_registry.auth.first_administrator import FirstAdministrator
+from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR, FirstAdministrator
 from rollbook_registry.auth.role_management import remove_user_from_roles
 from rollbook_registry.auth.shielded_tasks import run_to_completion
 
@@ -84,6 +84,18 @@ class UserService:
         await self._record_service.run_when_store_current(
             lambda: self.first_administrator.apply_password_file(password_file), "first administrator"
         )
+
+    async def ensure_development_administrator(self, password: str) -> bool:
+        """Create the first administrator with a password of any length, if there are no users.
+
+        Return whether the administrator has this password.
+        """
+        data = password_rules.check_new_password(password, allows_short=True)
+        if self.has_no_users():
+            await self._create_user_record(FIRST_ADMINISTRATOR, data, admin=True)
+            return True
+        user = self._records.users.get(FIRST_ADMINISTRATOR)
+        return user is not None and await self._password_checker.hasher.verify_password(data, user.password)
 
     async def create_user(
         self, username: str, password: str, *, by: ClientIdentity, admin: bool = False

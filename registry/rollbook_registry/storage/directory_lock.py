@@ -22,6 +22,24 @@ LOCK_FILE_NAME: Final = "lock"
 _GUARDED_FILE_NAME: Final = "the records are encrypted; this directory keeps older versions from starting"
 
 
+def make_data_directory(directory: Path) -> None:
+    """Create the directory if necessary, and raise `StoreOpenError` if this user cannot write to it."""
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise _make_write_error(directory, directory, error.strerror) from error
+    if not os.access(directory, os.W_OK | os.X_OK):
+        raise _make_write_error(directory, directory, "the directory is not writable")
+
+
+def _make_write_error(directory: Path, path: Path, reason: str | None) -> StoreOpenError:
+    return StoreOpenError(
+        StoreOutcome.READ_ONLY,
+        f"user {os.geteuid()} cannot write {path.absolute()}: {reason}; make sure that this user can "
+        f"write to {directory.absolute()} and its files, or choose another --data-dir",
+    )
+
+
 @contextlib.contextmanager
 def lock_directory(directory: Path) -> Iterator[None]:
     """Lock a directory for this process. The operating system releases the lock if the process dies.
@@ -35,10 +53,7 @@ def lock_directory(directory: Path) -> Iterator[None]:
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, PRIVATE_FILE_MODE)
     except OSError as error:
-        raise StoreOpenError(
-            StoreOutcome.READ_ONLY,
-            f"cannot create {path}: {error.strerror}; make sure that --data-dir is writable",
-        ) from error
+        raise _make_write_error(directory, path, error.strerror) from error
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

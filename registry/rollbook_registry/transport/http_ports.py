@@ -64,15 +64,18 @@ class HttpPorts:
         commit: Callable[[], None] = lambda: None,
     ) -> int:
         """Open a port and return its number. If ``port`` is 0, the operating system chooses one."""
+        self.connections[port_kind] = await self.start_application(application, port_kind, fast_path, commit)
+        return await self.open_listener(port_kind, port, f"--{port_kind.value}-port")
+
+    async def open_listener(self, port_kind: HttpPortKind, port: int, flag: str) -> int:
+        """Open a port for the application that `open_http_port` has started, and return its number."""
         host = self._settings.host
-        make_connection = await self.start_application(application, port_kind, fast_path, commit)
-        self.connections[port_kind] = make_connection
-        with name_port_flag(host, port, f"--{port_kind.value}-port"):
+        with name_port_flag(host, port, flag):
             listeners = await open_listeners(host, port, LISTEN_BACKLOG)
         number = int(listeners[0].getsockname()[1])
         await serve_listeners(
             listeners,
-            make_connection,
+            self.connections[port_kind],
             port_kind=port_kind,
             gate=self._monitor.gate,
             settings=self._settings,

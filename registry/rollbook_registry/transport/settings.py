@@ -25,9 +25,10 @@ class TransportSettings(SettingsGroup):
     )
     allowed_hosts: tuple[str, ...] = setting(
         (),
-        "Comma-separated hostnames that a registry listening on loopback accepts in the Host header, such "
-        "as the name of a local reverse proxy. IP addresses, localhost, names without a dot, and the "
-        "machine's own hostname are always accepted.",
+        "Comma-separated hostnames that a registry listening on loopback, or the standalone image without "
+        "logins, accepts in the Host header, such as the name of a local reverse proxy. IP addresses, "
+        "localhost, names without a dot, container names, and the machine's own hostname are always "
+        "accepted.",
         danger="A website served under one of these names can read all instance lists through a browser on "
         "this machine.",
     )
@@ -184,8 +185,13 @@ class TransportSettings(SettingsGroup):
         return is_loopback_host(self.host)
 
     @property
+    def checks_host_names(self) -> bool:
+        """Whether the registry needs protection against DNS rebinding."""
+        return self.is_loopback_only
+
+    @property
     def known_host_names(self) -> frozenset[str] | None:
-        if not self.is_loopback_only:
+        if not self.checks_host_names:
             return None
         return frozenset(
             name.lower().removesuffix(".") for name in (*self.allowed_hosts, socket.gethostname())

@@ -51,9 +51,9 @@ def normalize_password(password: str, field: str = "password") -> bytes:
     raise _make_bad_password_error(field, Phrase("too long"))
 
 
-def check_new_password(password: str, field: str = "password") -> bytes:
+def check_new_password(password: str, field: str = "password", *, allows_short: bool = False) -> bytes:
     data = normalize_password(password, field)
-    if len(unicodedata.normalize("NFC", password)) < MIN_PASSWORD_LENGTH:
+    if len(unicodedata.normalize("NFC", password)) < MIN_PASSWORD_LENGTH and not allows_short:
         raise _make_bad_password_error(field, Phrase("too short"))
     if any(unicodedata.category(one) == "Cc" for one in password):
         raise _make_bad_password_error(field, Phrase("contains control characters"))

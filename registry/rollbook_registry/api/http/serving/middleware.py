@@ -202,7 +202,11 @@ def _check_request(request: web.Request, connection: RegistryHttpConnection | No
         raise bad_value("Sec-WebSocket-Key", key, "a base64-encoded 16-byte value")
     if "Origin" in request.headers:
         headers = {name.lower(): value for name, value in request.raw_headers}
-        check_browser_origin(headers, request.app[KNOWN_HOSTS_KEY])
+        hosts = request.app[KNOWN_HOSTS_KEY]
+        if hosts is not None and is_allowed_host(headers.get(b"host"), hosts):
+            # A console that was opened under a private name must be able to submit its forms.
+            hosts = hosts | {request.host.partition(":")[0].lower()}
+        check_browser_origin(headers, hosts)
     reason = request.app[AVAILABILITY_KEY].description
     if reason and request.path not in ALWAYS_AVAILABLE_PATHS:
         raise Problem("not_ready", f"this registry {reason}; retry later or use another replica")

@@ -1,0 +1,1 @@
+"""The entry point of the ``standalone`` image, which takes the place of a Nacos container."""

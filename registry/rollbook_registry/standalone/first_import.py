@@ -1,0 +1,117 @@
+"""Imports a project's configurations once, before the registry opens its ports.
+
+The CLI publishes them to a temporary registry that listens on a random loopback port, so no other container
+can see a partial import. A marker in the data directory records each completed mount. An import that was
+interrupted has no marker, so the next start repeats it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+import sys
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from rollbook.errors import Problem
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
+from rollbook_common.files.durable_files import ReplaceableFile
+from rollbook_common.program.wording import format_count
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.standalone.import_sources import ImportSource, find_sources
+
+if TYPE_CHECKING:
+    from rollbook_registry.app.settings import RegistrySettings
+
+_MAX_WARNINGS: Final = 10
+_SKIPPED_ITEMS: Final = "could not be imported; see the warnings above"
+"""The CLI's last words if it has imported everything except for the items that it warned about."""
+
+
+def list_mounts(home: Path) -> list[Path]:
+    """Return ``import``, for the default namespace, and each ``import-NAMESPACE`` that exists."""
+    return sorted([*home.glob("import"), *home.glob("import-*")])
+
+
+def is_imported(mount: Path, data_dir: Path) -> bool:
+    return _locate_marker(mount, data_dir).exists()
+
+
+def _locate_marker(mount: Path, data_dir: Path) -> Path:
+    return data_dir / f"{mount.name}.done"
+
+
+async def import_mounts(mounts: list[Path], settings: RegistrySettings) -> None:
+    """Import each mount and print the outcome. Raise a `Problem` if a source is unusable."""
+    private = dataclasses.replace(
+        settings,
+        host="127.0.0.1",
+        http_port=0,
+        session_port=0,
+        nacos=False,
+        auth="none",
+        nacos_auth=False,
+        service_roles=False,
+        nacos_admin_password_file=None,
+        tls_certificate_file=None,
+        tls_key_file=None,
+    )
+    async with RegistryServer(private) as server:
+        for mount in mounts:
+            namespace = check_namespace(mount.name.partition("-")[2] or DEFAULT_NAMESPACE, str(mount))
+            count_before = len(server.configs.catalog)
+            with tempfile.TemporaryDirectory(dir=_choose_scratch_parent(settings.data_dir)) as scratch:
+                sources = find_sources(mount, Path(scratch))
+                for source in sources:
+                    await _run_cli(source, server.http_port, namespace)
+            if sources:
+                ReplaceableFile(_locate_marker(mount, settings.data_dir)).save_bytes(b"")
+                count = format_count(len(server.configs.catalog) - count_before, "configuration")
+                click.echo(f"Imported {count} from {', '.join(source.name for source in sources)}.")
+            else:
+                click.echo(
+                    f"Warning: {mount} contains no configurations. Mount a MySQL script that inserts rows "
+                    "into config_info, an export zip, or a directory. Mount a single configuration as "
+                    f"{mount}/NAME."
+                )
+
+
+def _choose_scratch_parent(data_dir: Path) -> Path | None:
+    return None if os.access("/tmp", os.W_OK) else data_dir  # noqa: S108  # the root filesystem can be read-only
+
+
+async def _run_cli(source: ImportSource, port: int, namespace: str) -> None:
+    # The registry's variables, such as its CA or a proxy, must not apply to the CLI.
+    inherited = {
+        name: text for name, text in os.environ.items() if name.startswith(("PYTHON", "LANG", "LC_"))
+    }
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "rollbook_cli", "config", "import", str(source.path)),
+        *(
+            f"--at=127.0.0.1:{port}",
+            f"--namespace={namespace}",
+            "--yes",
+            "--skip-existing",
+            "--skip-unreadable",
+        ),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.DEVNULL,
+        stderr=asyncio.subprocess.PIPE,
+        env=inherited,
+    )
+    _, errors = await process.communicate()
+    output = errors.decode(errors="replace").replace(str(source.path), source.name).strip()
+    if process.returncode and not output.endswith(_SKIPPED_ITEMS):
+        raise Problem("bad_value", f"cannot import {source.name}:\n{output or 'the importer was killed'}")
+    # Advice about the Helm chart does not apply to this image.
+    warnings = [
+        line for line in output.splitlines() if line.startswith("Warning") and "chart value" not in line
+    ]
+    for line in warnings[:_MAX_WARNINGS]:
+        click.echo(line)
+    if len(warnings) > _MAX_WARNINGS:
+        click.echo(f"Warning: the import printed {len(warnings) - _MAX_WARNINGS} more warnings.")

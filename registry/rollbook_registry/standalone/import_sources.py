@@ -1,0 +1,120 @@
+"""Picks the files to import from a mount, which can be the folder that initialized a project's MySQL.
+
+The CLI imports one source at a time, and would publish an unrelated SQL file as a configuration. This module
+therefore separates a mount into the sources that the CLI expects.
+"""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import re
+import zipfile
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.errors import Problem
+from rollbook.model.configs import DEFAULT_CONFIG_TYPE, guess_config_type
+from rollbook_common.configs.archive_files import ArchiveLimits
+from rollbook_common.configs.archive_layout import METADATA_FILES, is_clutter, is_documentation
+from rollbook_common.configs.zip_reader import iter_zip_files
+from rollbook_common.files.text_encoding import UTF_8, decode_text, detect_encoding
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+_SCRIPT_NAME: Final = re.compile(r"\.sql(?:\.gz)?$", re.IGNORECASE)
+_NACOS_TABLE: Final = re.compile(rb"\b(?:config_info|tenant_info)\b", re.IGNORECASE)
+_NACOS_ROW: Final = re.compile(rb"\b(?:insert|replace)\b[^;(]{0,200}\bconfig_info\b", re.IGNORECASE)
+
+
+class ImportSource(NamedTuple):
+    """A path for the CLI, and the name by which the user knows it."""
+
+    path: Path
+    name: str
+
+
+def find_sources(mount: Path, scratch: Path) -> list[ImportSource]:
+    """Return a mount's plain files, its exports, and its dump. Derived files are written to ``scratch``."""
+    files = [mount] if mount.is_file() else _list_files(mount)
+    if any(path.name in METADATA_FILES for path in files):
+        return [
+            ImportSource(mount, str(mount))
+        ]  # An unpacked export can contain SQL files as configurations.
+    plain, exports, scripts = [], [], {}
+    for path in files:
+        # A file that is mounted directly has lost its name, so only its content can identify it.
+        if path.suffix.lower() == ".zip" or (path == mount and zipfile.is_zipfile(path)):
+            if zipped := dict(_read_zipped_scripts(path)):
+                scripts |= zipped
+            else:
+                exports.append(ImportSource(path, str(path)))
+        elif _SCRIPT_NAME.search(path.name) or path == mount:
+            scripts[str(path)] = _keep_nacos_script(str(path), path.read_bytes())
+        else:
+            plain.append(path)
+    if scripts or exports:
+        # The other files are probably not configurations, but scripts, a Dockerfile, or MySQL's settings.
+        plain = [path for path in plain if guess_config_type(path.name) != DEFAULT_CONFIG_TYPE]
+    return [*_link_plain_files(mount, plain, scratch), *exports, *_join_scripts(scripts, scratch)]
+
+
+def _list_files(directory: Path) -> list[Path]:
+    files = []
+    for path in sorted(directory.iterdir()):
+        # Kubernetes keeps the targets of a volume's links in directories that start with "..".
+        if path.name.startswith("..") or is_clutter(f"{path.name}/") or is_clutter(path.name):
+            continue
+        if path.is_dir():
+            files += _list_files(path)
+        elif path.is_file() and not is_documentation(path.name) and not path.name.startswith("._"):
+            files.append(path)
+    return files
+
+
+def _read_zipped_scripts(path: Path) -> Iterator[tuple[str, bytes]]:
+    with path.open("rb") as file:
+        try:
+            entries = list(iter_zip_files(file, ArchiveLimits()))
+        except Problem as problem:
+            raise Problem("bad_value", f"{path}: {problem.detail}") from None
+        if not any(entry.name.rpartition("/")[2] in METADATA_FILES for entry in entries):
+            for entry in entries:
+                if _SCRIPT_NAME.search(entry.name) and not is_clutter(entry.name):
+                    name = f"{path}:{entry.name}"
+                    yield name, _keep_nacos_script(name, entry.read())
+
+
+def _keep_nacos_script(name: str, data: bytes) -> bytes:
+    """Return a script without compression or a byte order mark, or nothing if it does not concern Nacos."""
+    try:
+        if data.startswith(b"\x1f\x8b"):
+            data = gzip.decompress(data)
+        if detect_encoding(data) != UTF_8:
+            data = decode_text(data).encode()
+    except Exception as error:  # noqa: BLE001  # gzip raises errors of three unrelated types
+        raise Problem("bad_value", f"cannot read {name}: {error}") from None
+    return data.removeprefix(codecs.BOM_UTF8) if _NACOS_TABLE.search(data) else b""
+
+
+def _link_plain_files(mount: Path, files: list[Path], scratch: Path) -> list[ImportSource]:
+    directory = scratch / "files"
+    for path in files:
+        link = directory / path.relative_to(mount)
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(path.absolute())
+    return [ImportSource(directory, str(mount))] if files else []
+
+
+def _join_scripts(scripts: dict[str, bytes], scratch: Path) -> list[ImportSource]:
+    """Join the scripts in the order in which MySQL runs them, because one can depend on another's schema."""
+    with_rows = [name for name, data in scripts.items() if _NACOS_ROW.search(data)]
+    if not with_rows:
+        return []
+    # MySQL ignores subfolders, where projects keep upgrades and the scripts for other databases.
+    depth = min(name.count("/") for name in with_rows)
+    names = sorted(name for name, data in scripts.items() if data and name.count("/") <= depth)
+    path = scratch / "dump.sql"
+    path.write_bytes(b"\n;\n".join(scripts[name] for name in names))
+    return [ImportSource(path, " followed by ".join(names))]

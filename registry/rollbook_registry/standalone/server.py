@@ -1,0 +1,90 @@
+"""A registry that also passes the health checks and waits that projects have written for Nacos."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING, Final
+
+import click
+from aiohttp import web
+
+from rollbook_common.program.wording import format_count
+from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY, make_problem_response
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.console.lazy_loading import wants_html
+from rollbook_registry.standalone.environment import PASSWORD_VARIABLE
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
+
+if TYPE_CHECKING:
+    from aiohttp.typedefs import Handler
+
+    from rollbook_registry.api.http.declarations.route_types import Route
+    from rollbook_registry.auth.authenticator import Authenticator
+    from rollbook_registry.runtime.essential_tasks import TaskSupervisor
+
+_LANDING_PATHS: Final = frozenset({"/nacos", "/nacos/index.html", "/index.html"})
+_LANDING_PAGE: Final = (
+    '<!doctype html><meta http-equiv="refresh" content="0; url=/console"><title>Rollbook</title>'
+    '<a href="/console">Open the Rollbook console</a>\n'
+)
+_HEALTH_PATHS: Final = frozenset({"/v3/console/health/readiness", "/v3/console/health/liveness"})
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class StandaloneSettings(RegistrySettings):
+    @property
+    def checks_host_names(self) -> bool:
+        """The ports are usually published on a developer's machine, where a web page could reach them."""
+        return not self.needs_login
+
+
+class StandaloneServer(RegistryServer):
+    def __init__(
+        self, settings: RegistrySettings, *, supervisor: TaskSupervisor, password: str, console_port: int
+    ) -> None:
+        super().__init__(settings, supervisor=supervisor)
+        self._password = password
+        self._console_port = console_port
+
+    async def _prepare_first_administrator(self) -> None:
+        if self._password and not await self.logins.users.ensure_development_administrator(self._password):
+            click.echo(
+                f"Warning: {PASSWORD_VARIABLE} applies only to the first start, and the administrator now "
+                "has another password. To start over, delete the volume."
+            )
+
+    async def _open_http_port(
+        self, application: web.Application, routes: list[Route], authenticator: Authenticator | None
+    ) -> int:
+        application.middlewares.append(self._respond_to_health_checks)
+        # A path with its own error encoder is exempt from the login that the native API can require.
+        for segment in ("v3", "index.html"):
+            application[ERROR_ENCODERS_KEY][segment] = lambda _, problem: make_problem_response(problem)
+        port = await super()._open_http_port(application, routes, authenticator)
+        try:
+            # A redirect would not work, because the ports can be published under other numbers.
+            await self._ports.open_listener(HttpPortKind.HTTP, self._console_port, "NACOS_CONSOLE_PORT")
+        except OSError as error:
+            click.echo(f"Warning: {error}")
+        return port
+
+    @web.middleware
+    async def _respond_to_health_checks(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Return status 200 where Nacos does, because some scripts do not accept a redirect."""
+        path = request.path.removesuffix("/")
+        if request.method in {"GET", "HEAD"}:
+            if path in _LANDING_PATHS or not (path or wants_html(request)):
+                return web.Response(text=_LANDING_PAGE, content_type="text/html")
+            if path.removeprefix("/nacos") in _HEALTH_PATHS and self.is_healthy():
+                return web.json_response({"code": 0, "message": "success", "data": "ok"})
+        return await handler(request)
+
+    def _log_start(self, authenticator: Authenticator | None) -> None:
+        super()._log_start(authenticator)
+        scheme = "https" if self.certificates else "http"
+        count = format_count(len(self.configs.catalog), "configuration")
+        click.echo(
+            f"Rollbook is ready with {count}. Its console is at {scheme}://localhost:{self.http_port}/console"
+        )
+        click.echo('Scripts that wait for "Nacos started successfully in stand alone mode" can now continue.')

@@ -1,0 +1,331 @@
+"""Runs `rollbook-standalone` as a process. The tests in `tests/containers` run it in its image."""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import http.client
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+from tests.support.network.ports import free_port, is_free
+
+pytestmark = pytest.mark.slow
+
+EXAMPLE = Path(__file__).parents[4] / "examples/compose/sql"
+SCHEMA, _, _ = (EXAMPLE / "nacos.sql").read_text().partition("INSERT")
+READY = "Nacos started successfully"
+PASSWORD = "ROLLBOOK_NACOS_ADMIN_PASSWORD"
+# Another user may be unable to read this checkout, so the process keeps its user even if that is root.
+STANDALONE = "from rollbook_registry.standalone import cli; cli._give_up_root = str; cli.main()"
+REGISTRY = "from rollbook_registry.app.cli import main; main()"
+
+
+def insert(data_id, content="a: 1"):
+    return f"INSERT INTO config_info (data_id, group_id, content) VALUES ('{data_id}', 'G', '{content}');\n"
+
+
+class Container:
+    def __init__(self, home):
+        self.home, self.port, self.console_port = home, free_port(1000), free_port()
+        self.process = None
+
+    def mount(self, name, content):
+        path = self.home / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if isinstance(content, dict):
+            with zipfile.ZipFile(path, "w") as archive:
+                for entry in content.items():
+                    archive.writestr(*entry)
+        else:
+            path.write_bytes(content.encode() if isinstance(content, str) else content)
+
+    def launch(self, *arguments, program=STANDALONE, **variables):
+        self.stop()
+        own = {
+            "ROLLBOOK_STANDALONE_HOME": str(self.home),
+            "ROLLBOOK_HOST": "127.0.0.1",
+            "ROLLBOOK_SESSION_PORT": "0",
+            "NACOS_APPLICATION_PORT": str(self.port),
+            "NACOS_CONSOLE_PORT": str(self.console_port),
+            "MODE": "standalone",
+        }
+        self.process = subprocess.Popen(
+            [sys.executable, "-c", program, *arguments],
+            env={name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
+            | own
+            | variables,
+            cwd=self.home,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+        )
+
+    def read_until(self, text):
+        """Return the output up to the first line that contains the text, or up to the process's exit."""
+        output = ""
+        while text not in output and (line := self.process.stdout.readline()):
+            output += line
+        return output
+
+    def start(self, **variables):
+        self.launch(**variables)
+        output = self.read_until(READY)
+        assert READY in output, output
+        return output
+
+    def fail(self, *arguments, **variables):
+        self.launch(*arguments, **variables)
+        output = self.read_until(READY)
+        assert (READY in output, "Traceback" in output) == (False, False), output
+        assert self.process.wait() > 0
+        return output
+
+    def stop(self):
+        if self.process is not None:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+            self.process.communicate()
+            self.process = None
+
+    def request(self, method, path, body=None, *, port=None, **headers):
+        with contextlib.closing(
+            http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=60)
+        ) as connection:
+            connection.request(method, path, body, headers)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    def list_configs(self, namespace="public"):
+        listed = json.loads(self.request("GET", f"/configs?namespace={namespace}")[1])["configs"]
+        return sorted(f"{each['group']}/{each['data_id']}" for each in listed)
+
+    def log_in(self, password):
+        return self.request("POST", f"/nacos/v1/auth/login?username=nacos&password={password}")[0]
+
+
+@pytest.fixture
+def container(tmp_path):
+    made = Container(tmp_path)
+    yield made
+    made.stop()
+
+
+def test_it_starts_open_with_a_short_log_and_accepts_the_usual_login(container):
+    warning, ready, _ = container.start(
+        NACOS_AUTH_TOKEN="x", JVM_XMS="1g", NACOS_AUTH_ENABLE="false"
+    ).splitlines()
+    assert warning.startswith("Warning: Logins are off")
+    assert ready.endswith(f"http://localhost:{container.port}/console")
+    assert container.log_in("nacos") == 200
+    socket.create_connection(("127.0.0.1", container.port + 1000)).close()
+
+
+@pytest.mark.parametrize("variables", [{}, {"NACOS_AUTH_ENABLE": "true", PASSWORD: "nacos"}])
+def test_the_health_checks_of_nacos_return_200_on_both_ports(container, variables):
+    container.start(**variables)
+    paths = (
+        "/ /index.html /nacos /nacos/ /nacos/index.html /nacos/actuator/health /v3/console/health/readiness "
+        "/nacos/v1/console/health/readiness /nacos/v1/console/health/liveness /v3/console/health/liveness"
+    )
+    for port in (container.port, container.console_port):
+        for path in paths.split():
+            assert [container.request(method, path, port=port)[0] for method in ("GET", "HEAD")] == [
+                200
+            ] * 2, path
+    assert container.request("GET", "/v3/console/cs/config/list", port=container.console_port)[0] == 404
+    _, page = container.request(
+        "GET", "/console/login" if variables else "/", port=container.console_port, Accept="text/html"
+    )
+    assert "<main" in page
+
+
+def test_only_private_host_names_are_accepted_while_logins_are_off(container):
+    container.start()
+    for host, status in {
+        "nacos:8848": 200,
+        "nacos.shop_default": 200,
+        "nacos.dns.podman:8848": 200,
+        "host.docker.internal": 200,
+        "evil.example": 403,
+        "my_shop.evil-site.xn--p1ai": 403,
+    }.items():
+        assert container.request("GET", "/configs", Host=host)[0] == status, host
+        path = "/nacos/v1/cs/configs?dataId=a&group=G&content=a"
+        assert container.request("POST", path, Host=host, Origin=f"http://{host}")[0] == status, host
+    assert container.request("POST", path, Host="nacos", Origin="http://evil.example")[0] == 403
+
+
+def test_a_later_start_keeps_edits_and_deletions(container):
+    container.mount("import", SCHEMA + insert("edited") + insert("deleted"))
+    assert "Imported 2 configurations" in container.start()
+    assert container.request("PUT", "/configs/edited?group=G", "b: 2")[0] == 200
+    assert container.request("DELETE", "/configs/deleted?group=G")[0] < 300
+    assert "was imported on an earlier start" in container.start()
+    assert container.list_configs() == ["G/edited"]
+    assert container.request("GET", "/configs/edited?group=G") == (200, "b: 2")
+
+
+def test_a_mount_that_is_added_later_is_imported_without_overwriting_anything(container):
+    container.mount("import/schema.sql", SCHEMA)
+    assert "contains no configurations" in container.start()
+    container.request("PUT", "/configs/mine?group=G", "b: 2")
+    container.mount("import/data.sql", insert("mine") + insert("new"))
+    container.mount("import/0-schema.sql", SCHEMA)
+    (container.home / "import/schema.sql").unlink()
+    assert "Imported 1 configuration from" in container.start()
+    assert container.request("GET", "/configs/mine?group=G") == (200, "b: 2")
+
+
+def test_an_interrupted_import_opens_no_port_and_is_repeated(container):
+    container.mount("import/a.yaml", "a: 1")
+    container.mount("import-dev", SCHEMA + "".join(insert(f"c{n}") for n in range(300)))
+    container.launch()
+    assert "Imported 1 configuration" in container.read_until("Imported")
+    os.killpg(container.process.pid, signal.SIGSTOP)
+    assert all(map(is_free, (container.port, container.port + 1000, container.console_port)))
+    assert "ready with 301 configurations" in container.start()
+
+
+DUMP = SCHEMA + insert("app.yaml")
+EXPORT = {"G/app.yaml": "a: 1", "G/query.sql": "SELECT 1", ".metadata.yml": "metadata: []"}
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({"import": {"G/app.yaml": "a: 1"}}, []),
+        ({"import": {"sql/nacos.sql": DUMP, "sql/shop.sql": "SELECT 1;"}}, []),
+        ({"import": gzip.compress(DUMP.encode())}, []),
+        ({"import/NACOS.SQL": DUMP.replace("\n", "\r\n").encode("utf-16")}, []),
+        ({"import/export.zip": EXPORT, "import/README.md": "a"}, ["G/query.sql"]),
+        ({f"import/{name}": text for name, text in EXPORT.items()}, ["G/query.sql"]),
+        (
+            {"import/G/app.yaml": "a: 1", "import/rules": "[]", "import/.DS_Store": "a"},
+            ["DEFAULT_GROUP/rules"],
+        ),
+        (
+            {
+                "import/1-schema.sql": SCHEMA,
+                "import/2-data.sql": "\ufeff" + insert("app.yaml").removesuffix(";\n"),
+                "import/3-shop.sql": "CREATE TABLE 订单 (id int);".encode("gbk"),
+                "import/4-more.sql": insert("more"),
+                "import/oracle/nacos.sql": "INSERT INTO config_info VALUES (TO_DATE('x'));",
+                "import/init.sh": "mysql",
+                "import/Dockerfile": "FROM mysql",
+            },
+            ["G/more"],
+        ),
+    ],
+    ids=["zip", "zipped-dump", "gzip", "utf-16", "zip-in-folder", "unpacked-export", "files", "mysql-folder"],
+)
+def test_every_kind_of_source_is_imported(container, files, expected):
+    for name, content in files.items():
+        container.mount(name, content)
+    container.start()
+    assert container.list_configs() == sorted(["G/app.yaml", *expected])
+
+
+def test_the_name_of_a_mount_selects_the_namespace_and_a_skipped_file_is_only_a_warning(container):
+    container.mount("import-dev/G/app.yaml", "spring.cloud.nacos.server-addr: nacos:8848")
+    container.mount("import-dev/G/too/deep.yaml", "a: 1")
+    output = container.start()
+    assert ("skipping G/too/deep.yaml" in output, "chart" in output) == (True, False)
+    assert (container.list_configs(), container.list_configs("dev")) == ([], ["G/app.yaml"])
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("nacos.sql", DUMP[:-10]),
+        ("export.zip", b"PK\x03\x04"),
+        ("nacos.sql.gz", gzip.compress(DUMP.encode())[:-20]),
+    ],
+)
+def test_a_damaged_source_stops_the_start_until_it_is_repaired(container, name, content):
+    container.mount(f"import/{name}", content)
+    assert str(container.home / "import" / name) in container.fail()
+    (container.home / "import" / name).unlink()
+    container.mount("import/nacos.sql", DUMP)
+    assert "ready with 1 configuration." in container.start()
+
+
+def test_logins_need_a_password_and_a_short_one_is_accepted_with_a_warning(container):
+    container.mount("import/app.yaml", "secret: 1")
+    assert PASSWORD in container.fail(NACOS_AUTH_ENABLE="true")
+    output = container.start(NACOS_AUTH_ENABLE="TRUE", **{PASSWORD: "nacos"})
+    assert ("password is short" in output, "Logins are off" in output) == (True, False)
+    assert [container.log_in(password) for password in ("nacos", "wrong")] == [200, 403]
+    assert container.request("GET", "/nacos/v1/cs/configs?dataId=app.yaml&group=DEFAULT_GROUP")[0] == 403
+    assert container.request("GET", "/services")[0] == 401
+
+    container.mount("password", "\ufeffanother-password\r\n")
+    output = container.start(NACOS_AUTH_ENABLE="true", **{f"{PASSWORD}_FILE": "password"})
+    assert "applies only to the first start" in output
+    assert container.log_in("nacos") == 200
+
+
+def test_the_password_can_come_from_a_file(container):
+    container.mount("password", "\ufeffa-long-password\r\n")
+    for _ in range(2):
+        output = container.start(NACOS_AUTH_ENABLE="true", **{f"{PASSWORD}_FILE": "password"})
+        assert ("Warning" in output, container.log_in("a-long-password")) == (False, 200)
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({"MODE": "cluster"}, "Helm chart"),
+        ({"NACOS_AUTH_ENABLE": "ture"}, "NACOS_AUTH_ENABLE"),
+        ({"JAVA_OPT": "-Xmx1g -Dnacos.core.auth.enabled=true"}, PASSWORD),
+        ({"NACOS_AUTH_ENABLE": "true", "ROLLBOOK_AUTH": "none"}, "NACOS_AUTH_ENABLE requires logins"),
+        ({"NACOS_AUTH_ENABLE": "true", f"{PASSWORD}_FILE": "missing"}, f"{PASSWORD}_FILE"),
+        ({"NACOS_APPLICATION_PORT": "http"}, "NACOS_APPLICATION_PORT"),
+    ],
+)
+def test_a_variable_that_cannot_be_honored_stops_the_start(container, variables, expected):
+    assert expected in container.fail(**variables)
+    assert not (container.home / "data").exists()
+
+
+def test_each_store_of_nacos_gets_one_warning_that_says_how_to_import(container):
+    for name in ("conf/application.properties", "data/derby-data/service.properties", "data/protocol/raft"):
+        container.mount(name, "a")
+    database = {
+        "SPRING_DATASOURCE_PLATFORM": "mysql",
+        "MYSQL_SERVICE_HOST": "db",
+        "MYSQL_SERVICE_PASSWORD": "hunter2",
+    }
+    output = container.start(**database)
+    variables, properties, data = (line for line in output.splitlines() if f"{container.home}/import" in line)
+    assert all(name in variables for name in database)
+    assert ("application.properties" in properties, "data from Nacos" in data) == (True, True)
+    assert "hunter2" not in output
+
+
+def test_the_plain_registry_warns_of_ignored_logins_and_of_an_unexpected_grpc_port(container):
+    program = (
+        # Use a free port in place of 9848, which another test may need.
+        "from rollbook_registry.app.settings import RegistrySettings; "
+        f"RegistrySettings.grpc_port = {container.console_port}; {REGISTRY}"
+    )
+    ports = (f"--http-port={container.port}", f"--grpc-port={container.console_port}")
+    container.launch(*ports, program=program, NACOS_AUTH_ENABLE="true")
+    output = container.read_until("grpc_port_mismatch")
+    assert '"variable": "NACOS_AUTH_ENABLE"' in output
+    assert f"set --grpc-port {container.port + 1000}" in output
+
+
+def test_a_permission_error_names_the_directory_the_user_and_the_flag(container):
+    container.mount("file", "a")
+    output = container.fail("--data-dir=file/data", program=REGISTRY)
+    assert f"user {os.geteuid()} cannot write {container.home.resolve()}/file/data" in output
+    assert "--data-dir" in output
