@@ -74,6 +74,7 @@ def test_every_metric_name_in_the_source_is_documented():
     names = {
         name for path in list_source_files() for name in re.findall(r'"(rollbook_\w+)"', path.read_text())
     }
+    names.remove("rollbook_cli")  # This is the name of a package.
     documented = {metric.name.removesuffix("_total") for metric in find_metrics()}
     assert {name.removesuffix("_total") for name in names} <= documented
 
