@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
+import re
 import sys
 import tempfile
 from pathlib import Path
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_common.program.wording import format_count
 from rollbook_registry.app.server import RegistryServer
@@ -28,8 +29,10 @@ if TYPE_CHECKING:
     from rollbook_registry.app.settings import RegistrySettings
 
 _MAX_WARNINGS: Final = 10
+_RELEVANT_WARNING: Final = re.compile(r"Warning: (?!--group|.*chart value)")
+"""Matches the CLI's warnings, except for those about its own options and the Helm chart."""
 _SKIPPED_ITEMS: Final = "could not be imported; see the warnings above"
-"""The CLI's last words if it has imported everything except for the items that it warned about."""
+"""The end of the CLI's output if it has imported everything except for the items that it warned about."""
 
 
 def list_mounts(home: Path) -> list[Path]:
@@ -62,22 +65,32 @@ async def import_mounts(mounts: list[Path], settings: RegistrySettings) -> None:
     )
     async with RegistryServer(private) as server:
         for mount in mounts:
-            namespace = check_namespace(mount.name.partition("-")[2] or DEFAULT_NAMESPACE, str(mount))
-            count_before = len(server.configs.catalog)
-            with tempfile.TemporaryDirectory(dir=_choose_scratch_parent(settings.data_dir)) as scratch:
-                sources = find_sources(mount, Path(scratch))
-                for source in sources:
-                    await _run_cli(source, server.http_port, namespace)
-            if sources:
-                ReplaceableFile(_locate_marker(mount, settings.data_dir)).save_bytes(b"")
-                count = format_count(len(server.configs.catalog) - count_before, "configuration")
-                click.echo(f"Imported {count} from {', '.join(source.name for source in sources)}.")
-            else:
-                click.echo(
-                    f"Warning: {mount} contains no configurations. Mount a MySQL script that inserts rows "
-                    "into config_info, an export zip, or a directory. Mount a single configuration as "
-                    f"{mount}/NAME."
-                )
+            await _import_mount(mount, server)
+
+
+async def _import_mount(mount: Path, server: RegistryServer) -> None:
+    namespace = check_namespace(mount.name.partition("-")[2] or DEFAULT_NAMESPACE, str(mount))
+    data_dir, catalog = server.settings.data_dir, server.configs.catalog
+    existing = set(catalog.list_keys())
+    with tempfile.TemporaryDirectory(dir=_choose_scratch_parent(data_dir)) as scratch:
+        sources = find_sources(mount, Path(scratch))
+        for source in sources:
+            await _run_cli(source, server.http_port, namespace)
+    if not sources:
+        click.echo(
+            f"Warning: {mount} contains no configurations. Mount a MySQL script that inserts rows into "
+            f"config_info, an export zip, or a directory. Mount a single configuration as {mount}/NAME."
+        )
+        return
+    ReplaceableFile(_locate_marker(mount, data_dir)).save_bytes(b"")
+    added = set(catalog.list_keys()) - existing
+    # Name the groups, because an application that looks in another one silently uses its defaults.
+    groups = ", ".join(sorted({f"{key.namespace}/{key.group}" for key in added}))
+    names = ", ".join(source.name for source in sources)
+    click.echo(
+        f"Imported {format_count(len(added), 'configuration')} from {names}"
+        + (f" into {groups}." if added else ".")
+    )
 
 
 def _choose_scratch_parent(data_dir: Path) -> Path | None:
@@ -89,15 +102,12 @@ async def _run_cli(source: ImportSource, port: int, namespace: str) -> None:
     inherited = {
         name: text for name, text in os.environ.items() if name.startswith(("PYTHON", "LANG", "LC_"))
     }
+    options = [f"--at=127.0.0.1:{port}", f"--namespace={namespace}", "--skip-existing", "--skip-unreadable"]
+    if source.path.is_dir():
+        # This flattens a directory that has one folder for each service, instead of one for each group.
+        options.append(f"--group={DEFAULT_GROUP}")
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "rollbook_cli", "config", "import", str(source.path)),
-        *(
-            f"--at=127.0.0.1:{port}",
-            f"--namespace={namespace}",
-            "--yes",
-            "--skip-existing",
-            "--skip-unreadable",
-        ),
+        *(sys.executable, "-m", "rollbook_cli", "config", "import", "--yes", *options, str(source.path)),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.PIPE,
@@ -107,10 +117,7 @@ async def _run_cli(source: ImportSource, port: int, namespace: str) -> None:
     output = errors.decode(errors="replace").replace(str(source.path), source.name).strip()
     if process.returncode and not output.endswith(_SKIPPED_ITEMS):
         raise Problem("bad_value", f"cannot import {source.name}:\n{output or 'the importer was killed'}")
-    # Advice about the Helm chart does not apply to this image.
-    warnings = [
-        line for line in output.splitlines() if line.startswith("Warning") and "chart value" not in line
-    ]
+    warnings = list(filter(_RELEVANT_WARNING.match, output.splitlines()))
     for line in warnings[:_MAX_WARNINGS]:
         click.echo(line)
     if len(warnings) > _MAX_WARNINGS:

@@ -235,11 +235,19 @@ def test_every_kind_of_source_is_imported(container, files, expected):
 
 
 def test_the_name_of_a_mount_selects_the_namespace_and_a_skipped_file_is_only_a_warning(container):
-    container.mount("import-dev/G/app.yaml", "spring.cloud.nacos.server-addr: nacos:8848")
-    container.mount("import-dev/G/too/deep.yaml", "a: 1")
+    container.mount("import-dev/A_GROUP/app.yaml", "spring.cloud.nacos.server-addr: nacos:8848")
+    container.mount("import-dev/A_GROUP/too/deep.yaml", "a: 1")
     output = container.start()
-    assert ("skipping G/too/deep.yaml" in output, "chart" in output) == (True, False)
-    assert (container.list_configs(), container.list_configs("dev")) == ([], ["G/app.yaml"])
+    assert ("too/deep.yaml" in output, "into dev/A_GROUP." in output) == (True, True)
+    assert ("chart" in output, "--group" in output) == (False, False)
+    assert (container.list_configs(), container.list_configs("dev")) == ([], ["A_GROUP/app.yaml"])
+
+
+def test_a_folder_for_each_service_is_imported_into_the_default_group(container):
+    container.mount("import/orders/orders.yaml", "a: 1")
+    container.mount("import/stock/stock.yaml", "a: 1")
+    container.start()
+    assert container.list_configs() == ["DEFAULT_GROUP/orders.yaml", "DEFAULT_GROUP/stock.yaml"]
 
 
 @pytest.mark.parametrize(
