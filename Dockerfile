@@ -1,4 +1,4 @@
-# Builds the Rollbook images: `docker build --target registry|sidecar|operator .`
+# Builds the Rollbook images: `docker build --target registry|standalone|sidecar|operator .`
 # This file uses no BuildKit features, so it also works with Buildah and Podman.
 #
 # Each image contains Python and a virtual environment with one component, the SDK, the common code, the CLI,
@@ -83,6 +83,49 @@ ENV PYTHONMALLOC=malloc
 USER 65532:65532
 EXPOSE 8848 9848 7848
 ENTRYPOINT ["rollbook-registry"]
+
+# --- standalone (the registry as a replacement for a Nacos container in development and tests) ------------
+FROM registry-build AS standalone-build
+COPY requirements/standalone.txt ./requirements.txt
+# Add the SQL parser, and reinstall the wheel to restore the command that the registry's stage deleted.
+RUN pip --python /opt/rollbook/bin/python install --no-compile --require-hashes --only-binary :all: \
+      -r requirements.txt \
+ && pip --python /opt/rollbook/bin/python install --no-compile --force-reinstall --no-deps dist/*.whl \
+ && find /opt/rollbook/bin ! -type d ! -name 'python*' ! -name rollbook ! -name rollbook-registry \
+      ! -name rollbook-records ! -name rollbook-standalone -delete \
+ && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib/python3*/site-packages/rollbook* \
+      /opt/rollbook/lib/python3*/site-packages/sqlglot
+
+FROM base AS standalone
+LABEL org.opencontainers.image.title="rollbook-standalone" \
+      org.opencontainers.image.description="Rollbook as a replacement for a Nacos container in development and tests"
+# Health checks that were written for Nacos run curl. Its version is not pinned, because Debian removes a version
+# when it publishes a security update. A new named volume inherits the mode of the data directory, which must be
+# writable by whichever user `--user` selects.
+# hadolint ignore=DL3008
+RUN apt-get update \
+ && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends curl \
+ && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb \
+ && install -d -m 1777 /home/nacos/data
+COPY --from=standalone-build /opt/rollbook /opt/rollbook
+# Skip the modules that need kubernetes, which this image does not include.
+RUN PYTHONDONTWRITEBYTECODE='' python -c "import importlib, pkgutil; \
+[importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_registry') \
+for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') \
+if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig'))]"
+# The registry's stage explains this setting.
+ENV PYTHONMALLOC=malloc
+VOLUME /home/nacos/data
+EXPOSE 8848 9848 7848 8080
+# The short interval lets dependent containers start promptly. The start period allows for a long first import, and
+# ends with the first successful check. The shell expands the port variables.
+# hadolint ignore=DL3025
+HEALTHCHECK --interval=2s --timeout=5s --start-period=10m --retries=10 \
+  CMD curl -fsS --noproxy '*' \
+    "http://127.0.0.1:${ROLLBOOK_HTTP_PORT:-${NACOS_APPLICATION_PORT:-8848}}/nacos/v1/console/health/readiness"
+# There is no USER instruction, because only root can prepare a bind mount that root owns. The entry point switches
+# to an unprivileged user before it starts the server.
+ENTRYPOINT ["rollbook-standalone"]
 
 # --- sidecar ----------------------------------------------------------------------------------------------
 FROM tools AS sidecar-build

@@ -21,6 +21,9 @@ VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' sdk/rollbook/__init__
 CONTAINER_TOOL ?= docker
 PLATFORM ?=
 TAG ?=
+# The chart does not use the standalone image, so by default only a release includes it.
+COMPONENTS := registry sidecar operator
+RELEASE_COMPONENTS := registry standalone sidecar operator
 RELEASE_PLATFORMS := linux/amd64,linux/arm64
 # Where the wheel and the packaged chart are written.
 DIST ?= dist
@@ -39,7 +42,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-pythons test-macos test-slow test-console test-cluster test-upgrade test-sdks
 .PHONY: test-guarantees test-thorough test-simulation test-integration test-privileged test-cluster-all
-.PHONY: test-interop test-all test-faults sdks cluster cluster-down
+.PHONY: test-interop test-containers test-all test-faults sdks cluster cluster-down
 .PHONY: lint format hooks bench docs reference translations image images chart wheel release publish requirements clean
 
 help: ## Show this list
@@ -84,6 +87,9 @@ test-interop: $(VENV)/.dev build/coredns/bin/coredns ## Test SQL imports and DNS
 	@tests/interop/install-tools.sh
 	@$(BIN)/pytest tests/interop
 
+test-containers: $(VENV)/.dev ## Test the standalone image with Docker Compose and Podman; requires root, Go and micromamba
+	@$(BIN)/pytest tests/containers
+
 test-guarantees: $(VENV)/.dev ## Check the consistency guarantees in short, seeded runs with faults; requires root and Go
 	@tests/replicas/install-tools.sh
 	@PYTHONPATH=tests/simulation $(BIN)/python -m simulation 1 --count 150
@@ -113,7 +119,7 @@ test-cluster-all: $(VENV)/.dev ## Run all cluster tests, including those that ar
 test-all: ## Run every suite, including simulations and fault injection; takes about three hours on two cores
 	@tests/console/install-chromium.sh
 	@$(MAKE) --no-print-directory --jobs=1 --keep-going test test-slow test-console test-sdks test-thorough \
-	  test-interop test-simulation test-cluster-all test-integration test-privileged test-faults
+	  test-interop test-simulation test-containers test-cluster-all test-integration test-privileged test-faults
 
 test-faults: $(VENV)/.dev ## Inject random faults into three replicas (FAULT_SECONDS=600, ROLLBOOK_REPLICAS_SEED=...)
 	@ROLLBOOK_REPLICAS_SECONDS=$(FAULT_SECONDS) $(BIN)/pytest tests/replicas -m chance -s
@@ -156,9 +162,10 @@ reference: $(VENV)/.dev ## Regenerate the tables of settings, metrics, alerts, c
 translations: $(VENV)/.dev ## Update and compile the console's message catalog, and list missing translations
 	@$(BIN)/python -m tests.support.console.catalogs
 
-images: ## Build and push the images (REGISTRY=registry.example.com [PLATFORM=linux/amd64] [TAG=...] [CONTAINER_TOOL=podman])
+images: ## Build and push the images (REGISTRY=registry.example.com [PLATFORM=linux/amd64] [TAG=...] [CONTAINER_TOOL=podman] [COMPONENTS=standalone])
 	@$(REQUIRE_REGISTRY)
-	@REGISTRY="$(REGISTRY)" VERSION="$(VERSION)" TAG="$(TAG)" PLATFORM="$(PLATFORM)" CONTAINER_TOOL="$(CONTAINER_TOOL)" scripts/images.sh
+	@REGISTRY="$(REGISTRY)" VERSION="$(VERSION)" TAG="$(TAG)" PLATFORM="$(PLATFORM)" CONTAINER_TOOL="$(CONTAINER_TOOL)" \
+	  COMPONENTS="$(COMPONENTS)" scripts/images.sh
 
 chart: ## Package a chart that defaults to this version's images (REGISTRY=registry.example.com)
 	@$(REQUIRE_REGISTRY)
@@ -174,7 +181,7 @@ release: ## Push a release commit, which the release workflow then tests, publis
 publish: chart wheel ## Push the images and the chart of a tagged release, and write its notes (REGISTRY=...)
 	@git tag --points-at HEAD | grep -qxF "v$(VERSION)" || { echo "this commit is not tagged v$(VERSION); use make release" >&2; exit 2; }
 	@git diff --quiet HEAD || { echo "the checkout has uncommitted changes" >&2; exit 2; }
-	@$(MAKE) images TAG=$(VERSION) PLATFORM=$(or $(PLATFORM),$(RELEASE_PLATFORMS))
+	@$(MAKE) images TAG=$(VERSION) PLATFORM=$(or $(PLATFORM),$(RELEASE_PLATFORMS)) COMPONENTS="$(RELEASE_COMPONENTS)"
 	@helm push $(HELM_PUSH_FLAGS) "$(DIST)/rollbook-$(VERSION).tgz" "oci://$(REGISTRY:/=)/charts"
 	@{ echo "    helm upgrade --install rollbook oci://$(REGISTRY:/=)/charts/rollbook --version $(VERSION) -n rollbook --create-namespace"; \
 	  awk '/^## / { current = $$2 == "$(VERSION)"; next } current' CHANGELOG.md; } >"$(DIST)/notes.md"
@@ -187,6 +194,7 @@ requirements: | $(VENV)/bin/python ## Regenerate the pinned requirements from py
 	@set -e; for part in registry sidecar operator demo; do \
 	  $(PIP_COMPILE) --extra $$part pyproject.toml -o requirements/$$part.txt; \
 	done
+	@$(PIP_COMPILE) --extra registry --extra sql pyproject.toml -o requirements/standalone.txt
 	@$(PIP_COMPILE) --extra demo --extra operator --extra bridge --group dev pyproject.toml -o requirements/dev.txt
 	@set -e; for part in docs lint; do \
 	  $(PIP_COMPILE) --group $$part --constraint requirements/dev.txt pyproject.toml -o requirements/$$part.txt; \

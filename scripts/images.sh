@@ -33,8 +33,8 @@ if [ -n "$PLATFORM" ]; then
   options+=(--platform "$PLATFORM")
 fi
 
-pushed=()
-for component in registry sidecar operator; do
+pushed=() # The images that the chart uses.
+for component in $COMPONENTS; do
   name=$registry/rollbook/$component
   images=("${tags[@]/#/$name:}")
   if [ -n "${PROMOTE_TAG:-}" ]; then
@@ -50,8 +50,15 @@ for component in registry sidecar operator; do
   else
     "${tool[@]}" buildx build --target "$component" "${options[@]}" "${images[@]/#/--tag=}" --push .
   fi
-  pushed+=("$name: \"${tags[0]}\"")
+  if [ "$component" != standalone ]; then
+    pushed+=("$name: \"${tags[0]}\"")
+  fi
 done
+
+if [ ${#pushed[@]} = 0 ]; then
+  echo "Pushed the standalone image with the tag ${tags[0]}."
+  exit
+fi
 
 # The chart's "rollbook.image" template reads this file. Keep the entries of other image registries.
 record=charts/rollbook/built-images.yaml

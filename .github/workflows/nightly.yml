@@ -25,7 +25,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        component: [registry, sidecar, operator]
+        component: [registry, standalone, sidecar, operator]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:

@@ -76,7 +76,9 @@ jobs:
       # A second build could contain different packages, so the images are built once, scanned under a temporary
       # tag, and only then tagged with the version.
       - name: Build and push the candidate images
-        run: make images REGISTRY="$REGISTRY" TAG=candidate PLATFORM=linux/amd64,linux/arm64
+        run: >-
+          make images REGISTRY="$REGISTRY" TAG=candidate PLATFORM=linux/amd64,linux/arm64
+          COMPONENTS="registry standalone sidecar operator"
       - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
         with: {image: "registry:${{ env.REGISTRY }}/rollbook/registry:candidate", platform: linux/amd64}
       - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
@@ -89,6 +91,10 @@ jobs:
         with: {image: "registry:${{ env.REGISTRY }}/rollbook/operator:candidate", platform: linux/amd64}
       - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
         with: {image: "registry:${{ env.REGISTRY }}/rollbook/operator:candidate", platform: linux/arm64}
+      - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
+        with: {image: "registry:${{ env.REGISTRY }}/rollbook/standalone:candidate", platform: linux/amd64}
+      - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
+        with: {image: "registry:${{ env.REGISTRY }}/rollbook/standalone:candidate", platform: linux/arm64}
       - name: Publish the scanned images and the chart
         run: make publish REGISTRY="$REGISTRY" PROMOTE_TAG=candidate
       - name: Unpack the chart and the wheel for their SBOMs, and add the wheel's pinned dependencies
@@ -103,6 +109,8 @@ jobs:
         with: {name: sidecar, repository: rollbook/sidecar}
       - uses: ./.github/actions/attest # zizmor: ignore[self-repository]
         with: {name: operator, repository: rollbook/operator}
+      - uses: ./.github/actions/attest # zizmor: ignore[self-repository]
+        with: {name: standalone, repository: rollbook/standalone}
       - uses: ./.github/actions/attest # zizmor: ignore[self-repository]
         with: {name: chart, repository: charts/rollbook, contents: build/chart}
       - uses: ./.github/actions/attest # zizmor: ignore[self-repository]

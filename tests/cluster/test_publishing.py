@@ -162,7 +162,8 @@ def test_published_chart_installs_the_images_of_its_release(shell, oci_registry,
     created = shell(f'gh() {{ echo "$@"; }}; GITHUB_SHA=commit; {release_step("Create the GitHub release")}')
     assert created.startswith(f"release create v{VERSION} --target commit ")
     assert created.endswith(f" dist/rollbook-{VERSION}.tgz")
-    cluster.build_images(ROOT, {image: target for target, image in built})
+    assert {target for target, _ in built} == {*COMPONENTS, "standalone"}
+    cluster.build_images(ROOT, {image: target for target, image in built if target in COMPONENTS})
 
     helm_in_namespace = functools.partial(helm, namespace=RELEASE_NAMESPACE)
     chart = (f"oci://{oci_registry}/charts/rollbook", f"--version={VERSION}", "--plain-http")

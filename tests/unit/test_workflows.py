@@ -106,7 +106,11 @@ def test_a_release_scans_every_platform_of_every_image_before_it_publishes_them(
     steps = JOBS["release"]["publish"]["steps"]
     commands = [step.get("run", "") for step in steps]
     platforms = re.search(r"^RELEASE_PLATFORMS := (.+)$", MAKEFILE, re.MULTILINE)[1]
-    build = commands.index(f'make images REGISTRY="$REGISTRY" TAG=candidate PLATFORM={platforms}')
+    components = " ".join(COMPONENTS)
+    assert f"\nRELEASE_COMPONENTS := {components}\n" in MAKEFILE
+    build = commands.index(
+        f'make images REGISTRY="$REGISTRY" TAG=candidate PLATFORM={platforms} COMPONENTS="{components}"'
+    )
     publish = commands.index('make publish REGISTRY="$REGISTRY" PROMOTE_TAG=candidate')
 
     scans = get_inputs({"steps": steps[build:publish]}, SCAN_ACTION)
@@ -123,6 +127,7 @@ def test_promoting_the_scanned_images_does_not_build_them_again(tmp_path):
     shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
     (tmp_path / "charts/rollbook").mkdir(parents=True)
     variables = ["REGISTRY=a.example", "TAG=1.2.3", "PROMOTE_TAG=candidate", "CONTAINER_TOOL=echo docker"]
+    variables.append(f"COMPONENTS={' '.join(COMPONENTS)}")
     output = subprocess.check_output(
         ["make", "images", *variables], cwd=tmp_path, env={"PATH": os.environ["PATH"]}, text=True
     )

@@ -34,11 +34,19 @@ def test_an_image_does_not_run_as_root(part):
     assert f'ENTRYPOINT ["rollbook-{part}"]' in stage
 
 
+def test_the_standalone_image_pins_the_same_versions_as_the_other_images():
+    def pins(part):
+        return set(re.findall(r"^\S+==\S+", (ROOT / f"requirements/{part}.txt").read_text(), re.MULTILINE))
+
+    sql_parser = {pin for pin in pins("operator") if pin.startswith("sqlglot==")}
+    assert pins("standalone") == pins("registry") | sql_parser
+
+
 def test_image_dependencies_are_pinned_by_hash():
     installs = re.findall(
         r"pip (?:--python \S+ )?install (.*?)(?:&&|$)", DOCKERFILE.replace("\\\n", " "), re.MULTILINE
     )
-    assert len(installs) == 1 + 2 * 3
+    assert len(installs) == 1 + 2 * 4
     assert [
         line for line in installs if "--require-hashes" not in line and "--no-deps dist/" not in line
     ] == []
