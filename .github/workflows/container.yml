@@ -42,7 +42,9 @@ jobs:
         with:
           node-version: "20.20.2"
           package-manager-cache: false
-      - if: startsWith(inputs.target, 'test-pythons') || inputs.target == 'test-interop' || contains(inputs.target, 'test-privileged')
+      - if: >-
+          startsWith(inputs.target, 'test-pythons') || inputs.target == 'test-interop' ||
+          inputs.target == 'test-containers' || contains(inputs.target, 'test-privileged')
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           micromamba-version: 2.9.0-0

@@ -50,6 +50,12 @@ jobs:
       target: test-guarantees
       privileged: true
 
+  containers:
+    uses: ./.github/workflows/container.yml # zizmor: ignore[self-repository]
+    with:
+      target: test-containers
+      privileged: true
+
   privileged:
     if: github.event_name == 'schedule' || inputs.thorough
     uses: ./.github/workflows/container.yml # zizmor: ignore[self-repository]

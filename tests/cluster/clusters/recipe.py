@@ -11,6 +11,7 @@ a digest of all inputs, so changing a version never reuses outdated programs.
 
 from __future__ import annotations
 
+import ctypes.util
 import hashlib
 import json
 import os
@@ -39,6 +40,7 @@ KWOK = "0.7.0"
 TRAEFIK = "3.7.1"
 GATEWAY_API = "1.5.1"
 KUBE_ROUTER = "2.1.0"
+COMPOSE = "5.5.1"
 PAUSE_IMAGE = "registry.k8s.io/pause:3.10"
 ((BASE_PYTHON, BASE_DEBIAN),) = re.findall(
     r"^FROM python:(\S+)-slim-(\w+)", (SOURCES.parents[2] / "Dockerfile").read_text(), re.MULTILINE
@@ -148,6 +150,10 @@ class Recipe:
         return self.bin / f"kube-router-{KUBE_ROUTER}"
 
     @property
+    def compose(self) -> Path:
+        return self.bin / f"docker-compose-{COMPOSE}"
+
+    @property
     def log(self) -> Path:
         return self.home / "build.log"
 
@@ -238,6 +244,30 @@ class Recipe:
         package = f"github.com/cloudnativelabs/kube-router/v2/cmd/kube-router@v{KUBE_ROUTER}"
         self._make([tools, self._go_step(self.kube_router, package)], lock)
 
+    def container_steps(self) -> list[Step]:
+        """Return the steps that install what `tests/containers` needs, which does not include Kubernetes."""
+        needs = {
+            "buildah": _installed("buildah"),
+            "debian-archive-keyring": KEYRING.exists(),
+            "debootstrap": _installed("debootstrap"),
+            "iproute2": _installed("ip"),
+            "iptables": _installed("iptables"),
+            "libglib2.0-0": ctypes.util.find_library("glib-2.0") is not None,  # conmon needs this library.
+        }
+        return [
+            self._debian_step([package for package, there in needs.items() if not there]),
+            self._conda_step([f"docker-compose={COMPOSE}"], {"docker-compose": self.compose.name}),
+            self._base_image_step(),
+        ]
+
+    def install_container_tools(self, *, lock: int) -> None:
+        """Install buildah, `compose`, and the base image unless they exist.
+
+        Raises:
+            ClusterError: a step failed; the message contains the end of its output.
+        """
+        self._make(self.container_steps(), lock)
+
     def _make(self, steps: Sequence[Step], lock: int) -> None:
         self._lock = lock
         missing = [step for step in steps if not step.present()]
@@ -262,14 +292,8 @@ class Recipe:
                 remove_tree(other.parent)
 
     def _steps(self, level: Level, *, kwok: bool) -> list[Step]:
-        packages = self._missing_packages(level)
         steps = [
-            Step(
-                f"Debian packages {' '.join(packages)} (apt-get install)",
-                "half a minute",
-                lambda: not packages,
-                lambda: self._install(packages),
-            ),
+            self._debian_step(self._missing_packages(level)),
             *(self._conda_step(specs, programs) for specs, programs in CONDA_ENVIRONMENTS.items()),
         ]
         if kwok:
@@ -277,16 +301,19 @@ class Recipe:
         if level == "node":
             steps += [
                 Step("the sandbox image", "seconds", self.pause_archive.exists, self._make_pause_image),
-                Step(
-                    f"a stand-in for {BASE_IMAGE} (debootstrap)",
-                    "1 to 2 minutes",
-                    lambda: self.buildah.has(BASE_IMAGE),
-                    self._make_base_image,
-                ),
+                self._base_image_step(),
             ]
         return steps
 
     # Debian
+
+    def _debian_step(self, missing: Sequence[str]) -> Step:
+        return Step(
+            f"Debian packages {' '.join(missing)} (apt-get install)",
+            "half a minute",
+            lambda: not missing,
+            lambda: self._install(missing),
+        )
 
     def _missing_packages(self, level: Level) -> list[str]:
         needs: dict[str, bool] = {"openssl": _installed("openssl"), "iproute2": _installed("ip")}
@@ -372,6 +399,14 @@ class Recipe:
         archive = self._temporary / "pause.tar"
         self.buildah.export(PAUSE_IMAGE, archive)
         archive.replace(self.pause_archive)
+
+    def _base_image_step(self) -> Step:
+        return Step(
+            f"a stand-in for {BASE_IMAGE} (debootstrap)",
+            "1 to 2 minutes",
+            lambda: self.buildah.has(BASE_IMAGE),
+            self._make_base_image,
+        )
 
     def _make_base_image(self) -> None:
         context = self._temporary / "context"

@@ -155,6 +155,12 @@ class Testbed:
                 self.recipe.install_gateway_api(lock=lock)
         return self.recipe.gateway_api
 
+    def install_container_tools(self) -> None:
+        """Install what is needed to build images and run Compose files. This does not start the cluster."""
+        if not all(step.present() for step in self.recipe.container_steps()):
+            with self._exclusive("installing the container tools") as lock:
+                self.recipe.install_container_tools(lock=lock)
+
     @contextlib.contextmanager
     def network_policies_enforced(self) -> Iterator[None]:
         """Enforce NetworkPolicies with kube-router. If the caller is killed, `down` removes the rules."""

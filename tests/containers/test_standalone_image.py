@@ -1,0 +1,185 @@
+"""Tests the standalone image in real containers. The unit tests cover its variables and import formats."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import sys
+
+import pytest
+import yaml
+from tests.containers.engine import IMAGE, ROOT, TIMEOUT
+
+from clusters.recipe import BASE_IMAGE
+from clusters.tools import until
+from sdks import BUILDS, MissingError, entry
+
+# On a new machine, the first test also builds the base image, the standalone image, and the client.
+pytestmark = pytest.mark.timeout(1800)
+
+EXAMPLE = ROOT / "examples/compose"
+CONFIG = "/nacos/v1/cs/configs?group=DEFAULT_GROUP&dataId=orders.yaml"
+HEALTH_CHECKS = (
+    "8848/nacos",
+    "8848/nacos/",
+    "8848/nacos/index.html",
+    "8848/nacos/actuator/health",
+    "8848/nacos/v1/console/health/readiness",
+    "8848/nacos/v1/console/health/liveness",
+    "8080/",
+    "8080/v3/console/health/readiness",
+)
+
+
+@pytest.fixture
+def client_service():
+    """A Compose service in which the official Go client reads a configuration and registers an instance."""
+    try:
+        build = BUILDS["go"].ready()
+    except MissingError as error:
+        pytest.skip(str(error))
+    options = {"server": "nacos:8848", "namespace": "public", "directory": "/tmp"}
+    commands = [
+        {"id": 1, "do": "get_config", "group": "DEFAULT_GROUP", "data_id": "orders.yaml"},
+        {"id": 2, "do": "register", "group": "DEFAULT_GROUP", "service": "orders", "instance": entry(8080)},
+    ]
+    return {
+        "image": BASE_IMAGE,
+        "depends_on": {"nacos": {"condition": "service_healthy"}},
+        "volumes": [f"{build}:/client:ro"],
+        "environment": {"OPTIONS": json.dumps(options), "COMMANDS": "\n".join(map(json.dumps, commands))},
+        # The driver exits at the end of its input, which would deregister the instance.
+        "command": ["bash", "-c", '{ echo "$$COMMANDS"; sleep infinity; } | /client/driver "$$OPTIONS"'],
+        "stop_signal": "SIGKILL",
+    }
+
+
+def wait_for_client(project):
+    """Return the results of the client's two commands."""
+
+    def find_responses():
+        lines = project.logs("client").splitlines()
+        messages = [json.loads(line) for line in lines if line.startswith("{")]
+        responses = {message["id"]: message for message in messages if "id" in message}
+        return responses if len(responses) == 2 else None
+
+    responses = until(find_responses, TIMEOUT, "the client runs its commands", interval=0.5)
+    return [responses[number].get("value", responses[number]) for number in (1, 2)]
+
+
+def request_published_port(engine, path, form=""):
+    """Send a request from outside the containers, which is a POST request if there is a form."""
+    program = (
+        "import sys, urllib.request;"
+        "print(urllib.request.urlopen(sys.argv[1], sys.argv[2].encode() or None).read().decode(), end='')"
+    )
+    return engine.run(sys.executable, "-c", program, f"http://127.0.0.1:8848{path}", form).stdout
+
+
+def read_config(project):
+    return project.execute("curl", "-fsS", f"http://localhost:8848{CONFIG}")
+
+
+def find_server_ids(project):
+    """Return the real, effective, saved, and file system IDs of the server's user and group as one set."""
+    status = project.execute("cat", "/proc/1/status")
+    return {
+        int(number) for ids in re.findall(r"^[UG]id:(.+)$", status, re.MULTILINE) for number in ids.split()
+    }
+
+
+def test_the_example_serves_a_nacos_client_and_keeps_an_edit_when_it_is_recreated(
+    engine, project, client_service
+):
+    shutil.copytree(EXAMPLE, project.directory, dirs_exist_ok=True)
+    override = {"services": {"client": client_service}}
+    (project.directory / "compose.override.yaml").write_text(yaml.safe_dump(override))
+
+    project.up()
+    assert wait_for_client(project) == ["greeting: hello", True]
+    instances = request_published_port(engine, "/nacos/v1/ns/instance/list?serviceName=orders")
+    assert [(host["ip"], host["port"]) for host in json.loads(instances)["hosts"]] == [("10.20.30.40", 8080)]
+    assert "Nacos started successfully" in project.logs()
+
+    assert request_published_port(engine, CONFIG, "content=greeting:+edited") == "true"
+    project.compose("stop", f"--timeout={TIMEOUT // 2}")
+    assert project.state()["ExitCode"] == 0
+    project.compose("down")
+    project.up()
+    assert wait_for_client(project) == ["greeting: edited", True]
+
+
+@pytest.mark.parametrize(("owner", "server_id"), [(0, 65532), (1234, 1234)])
+def test_the_server_gives_up_root_after_it_imports_private_files_into_a_bind_mount(project, owner, server_id):
+    data = project.directory / "data"
+    data.mkdir()
+    data.chmod(0o755)
+    os.chown(data, owner, owner)
+    scripts = shutil.copytree(EXAMPLE / "sql", project.directory / "sql")
+    for path in (scripts, *scripts.iterdir()):
+        path.chmod(0o700)
+    project.define(volumes=["./data:/home/nacos/data", "./sql:/home/nacos/import:ro"])
+
+    project.up()
+    assert read_config(project) == "greeting: hello"
+    assert find_server_ids(project) == {server_id}
+    assert {path.stat().st_uid for path in data.rglob("*")} == {server_id}
+    assert data.stat().st_uid == owner
+
+
+def test_any_user_can_import_a_mounted_file_into_a_named_volume(project):
+    dump = project.directory / "nacos.sql"
+    shutil.copy(EXAMPLE / "sql/nacos.sql", dump)
+    dump.chmod(0o644)
+    project.define(user="4321:4321", volumes=["data:/home/nacos/data", "./nacos.sql:/home/nacos/import:ro"])
+
+    project.up()
+    assert read_config(project) == "greeting: hello"
+    assert find_server_ids(project) == {4321}
+
+
+def test_any_user_can_write_to_the_data_directory_of_the_image(engine):
+    # Docker copies this mode to a new volume. Podman's volumes are always writable, which hides a mistake.
+    options = ("--rm", "--image-volume=ignore", "--no-healthcheck", "--entrypoint=stat")
+    assert engine.run("podman", "run", *options, IMAGE, "--format=%a", "/home/nacos/data").stdout == "1777\n"
+
+
+@pytest.mark.parametrize(
+    "environment",
+    [{}, {"NACOS_AUTH_ENABLE": "true", "ROLLBOOK_NACOS_ADMIN_PASSWORD": "nacos"}],
+    ids=["open", "logins"],
+)
+def test_health_checks_that_were_written_for_nacos_pass(project, environment):
+    project.define(environment={"MODE": "standalone", **environment})
+    project.up()
+    assert project.state()["Health"]["Status"] == "healthy"
+
+    curl = ("curl", "-fsS", "--output", "/dev/null", "--write-out", "%{http_code}")
+    statuses = {check: project.execute(*curl, f"http://localhost:{check}") for check in HEALTH_CHECKS}
+    assert statuses == dict.fromkeys(HEALTH_CHECKS, "200")
+    assert project.execute(*curl, "--head", "http://localhost:8848/nacos/index.html") == "200"
+
+
+@pytest.mark.parametrize(
+    "ports",
+    [
+        {"NACOS_APPLICATION_PORT": "18848"},
+        {"NACOS_APPLICATION_PORT": "28848", "ROLLBOOK_HTTP_PORT": "18848"},
+    ],
+    ids=["nacos", "rollbook"],
+)
+def test_the_health_check_of_the_image_follows_the_port_and_ignores_a_proxy(project, ports):
+    project.define(environment={**ports, "http_proxy": "http://127.0.0.1:1"})
+    project.up()
+    assert project.state()["Health"]["Status"] == "healthy"
+    project.execute("curl", "-fsS", "--noproxy", "*", "http://localhost:18848/nacos/index.html")
+
+
+def test_a_failed_start_reports_its_reason_and_its_exit_status(project):
+    project.define(environment={"MODE": "cluster"})
+    assert project.compose("up", "--wait", "--pull=never", check=False).returncode != 0
+    assert project.state()["ExitCode"] == 2
+    assert "MODE=cluster is not supported" in project.logs()
+    assert "Traceback" not in project.logs()
