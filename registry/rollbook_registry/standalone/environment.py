@@ -39,7 +39,8 @@ def choose_defaults(environment: Mapping[str, str], home: Path) -> dict[str, str
     for name in LOGIN_VARIABLES:
         if parse_switch(environment.get(name, "")) is None:
             raise bad_value(name, environment[name], "true or false")
-    http_port = read_port(environment, "NACOS_APPLICATION_PORT", 8848)
+    nacos_port = read_port(environment, "NACOS_APPLICATION_PORT", 8848)
+    http_port = read_port(environment, "ROLLBOOK_HTTP_PORT", nacos_port)
     return {
         "ROLLBOOK_HOST": "0.0.0.0",  # noqa: S104  # other containers must be able to connect
         "ROLLBOOK_HTTP_PORT": str(http_port),

@@ -62,6 +62,8 @@ class StandaloneServer(RegistryServer):
         for segment in ("v3", "index.html"):
             application[ERROR_ENCODERS_KEY][segment] = lambda _, problem: make_problem_response(problem)
         port = await super()._open_http_port(application, routes, authenticator)
+        if self._console_port == port:
+            return port
         try:
             # A redirect would not work, because the ports can be published under other numbers.
             await self._ports.open_listener(HttpPortKind.HTTP, self._console_port, "NACOS_CONSOLE_PORT")
