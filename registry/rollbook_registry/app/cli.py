@@ -213,7 +213,7 @@ def main(settings: RegistrySettings) -> None:
         log.warning(
             "nacos_variable_ignored",
             variable=variable,
-            effect="this registry does not read the variables of Nacos, so Nacos clients need no login",
+            effect="this registry ignores Nacos variables, so Nacos clients can connect without logging in",
             remedy="set --auth users and --nacos-admin-password-file",
         )
     serve(settings)

@@ -1,4 +1,4 @@
-"""Recognizes a request for logins in the environment variables of a Nacos server."""
+"""Detects the Nacos environment variables that enable authentication."""
 
 from __future__ import annotations
 

@@ -222,7 +222,8 @@ class RegistryServer(RegistryComponents):
             log.warning(
                 "grpc_port_mismatch",
                 effect=f"Nacos clients look for gRPC on port {expected_port}, 1000 above --http-port",
-                remedy=f"set --grpc-port {expected_port}, unless you map the ports to other numbers",
+                remedy=f"set --grpc-port {expected_port}, unless a port mapping already exposes gRPC at the "
+                "HTTP port plus 1000",
             )
         if max_connections < settings.max_connections:
             log.warning(

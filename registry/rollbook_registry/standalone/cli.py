@@ -1,8 +1,8 @@
 """Entry point of the ``rollbook-standalone`` command.
 
-A container starts as root, because Docker creates a missing bind mount as root, and mounted files can be
-private. This process reads those files and prepares its data directory, and then gives up root before it
-opens the registry's ports.
+The container starts as root, because Docker creates a missing bind mount as root, and mounted files may be
+readable only by their owner. The import, including its temporary registry on loopback, runs as root. The
+process then drops root privileges before it opens the public ports.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def _run(home: Path, given_password: str, settings: StandaloneSettings) -> None:
         for mount in first_import.list_mounts(home):
             if first_import.is_imported(mount, settings.data_dir):
                 click.echo(
-                    f"{mount} was imported on an earlier start. To import it again, delete the volume."
+                    f"{mount} was imported on an earlier start. To repeat that, delete the data volume."
                 )
             else:
                 pending.append(mount)
@@ -74,7 +74,7 @@ def _run(home: Path, given_password: str, settings: StandaloneSettings) -> None:
 
 
 def _import_in_child_process(mounts: list[Path], settings: StandaloneSettings) -> None:
-    """Import in a child process, whose memory is then released and whose logging is separate."""
+    """Import in a child process, so that the server keeps neither its memory nor its logging configuration."""
     child = os.fork()
     if not child:
         _import_and_exit(mounts, settings)
@@ -99,7 +99,10 @@ def _import_and_exit(mounts: list[Path], settings: StandaloneSettings) -> NoRetu
 
 
 def _give_up_root(data_dir: Path) -> None:
-    """Become the owner of the volume, who can then delete its files on the host, or else the default user."""
+    """Switch to the user who owns the volume, so that this user can delete its files on the host.
+
+    If root owns the volume, switch to the default user.
+    """
     volume = data_dir.parent.stat()
     user, group = (volume.st_uid, volume.st_gid) if volume.st_uid else (DEFAULT_USER_ID, DEFAULT_USER_ID)
     # Some file systems ignore owners. If the owner does matter, the registry reports a permission error.

@@ -28,7 +28,7 @@ _NACOS_DATA: Final = ("derby-data", "config-data", "tenant-config-data", "protoc
 
 
 def choose_defaults(environment: Mapping[str, str], home: Path) -> dict[str, str]:
-    """Return the registry's variables that correspond to the container's, or raise a `Problem`."""
+    """Derive defaults for the ``ROLLBOOK_`` variables from the Nacos variables, or raise a `Problem`."""
     if environment.get("MODE", "").strip(" \"'").lower() == "cluster":
         raise Problem(
             "bad_value",
@@ -80,8 +80,8 @@ def choose_password(environment: Mapping[str, str], settings: RegistrySettings, 
         raise Problem(
             "bad_value",
             f"{request or '--auth'} requires logins, but there is no default password. Set "
-            f"{PASSWORD_VARIABLE} to a password for the administrator, nacos, or name a file in "
-            f"{PASSWORD_VARIABLE}_FILE.",
+            f"{PASSWORD_VARIABLE} to a password for the administrator (user nacos), or set "
+            f"{PASSWORD_VARIABLE}_FILE to the path of a file that contains it.",
         )
     password_rules.check_new_password(given, PASSWORD_VARIABLE, allows_short=True)
     return given
@@ -92,7 +92,7 @@ def find_warnings(environment: Mapping[str, str], home: Path, password: str) -> 
     if not password:
         yield (
             "Logins are off, so anyone who can reach this container can read and change all data. To require "
-            f"them, set NACOS_AUTH_ENABLE=true and {PASSWORD_VARIABLE}."
+            f"logins, set NACOS_AUTH_ENABLE=true and set {PASSWORD_VARIABLE} to a password."
         )
         for name in ("NACOS_AUTH_ADMIN_ENABLE", "NACOS_AUTH_CONSOLE_ENABLE"):
             if parse_switch(environment.get(name, "")):

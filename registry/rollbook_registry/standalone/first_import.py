@@ -78,13 +78,14 @@ async def _import_mount(mount: Path, server: RegistryServer) -> None:
             await _run_cli(source, server.http_port, namespace)
     if not sources:
         click.echo(
-            f"Warning: {mount} contains no configurations. Mount a MySQL script that inserts rows into "
-            f"config_info, an export zip, or a directory. Mount a single configuration as {mount}/NAME."
+            f"Warning: {mount} contains no configurations. Mount an export zip, a directory of configuration "
+            "files, or a MySQL script that inserts rows into config_info. To import a single configuration "
+            f"file, mount it at {mount}/DATA_ID."
         )
         return
     ReplaceableFile(_locate_marker(mount, data_dir)).save_bytes(b"")
     added = set(catalog.list_keys()) - existing
-    # Name the groups, because an application that looks in another one silently uses its defaults.
+    # Print the groups, because an application that reads from a different group silently uses its defaults.
     groups = ", ".join(sorted({f"{key.namespace}/{key.group}" for key in added}))
     names = ", ".join(source.name for source in sources)
     click.echo(

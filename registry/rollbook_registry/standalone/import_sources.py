@@ -42,7 +42,8 @@ def find_sources(mount: Path, scratch: Path) -> list[ImportSource]:
         return [
             ImportSource(mount, str(mount))
         ]  # An unpacked export can contain SQL files as configurations.
-    plain, exports, scripts = [], [], {}
+    plain, exports = [], []
+    scripts: dict[str, bytes] = {}
     for path in files:
         # A file that is mounted directly has lost its name, so only its content can identify it.
         if path.suffix.lower() == ".zip" or (path == mount and zipfile.is_zipfile(path)):
@@ -55,7 +56,7 @@ def find_sources(mount: Path, scratch: Path) -> list[ImportSource]:
         else:
             plain.append(path)
     if scripts or exports:
-        # The other files are probably not configurations, but scripts, a Dockerfile, or MySQL's settings.
+        # Next to a dump or an export, a file of an unknown type is probably a script or a Dockerfile.
         plain = [path for path in plain if guess_config_type(path.name) != DEFAULT_CONFIG_TYPE]
     return [*_link_plain_files(mount, plain, scratch), *exports, *_join_scripts(scripts, scratch)]
 
@@ -112,7 +113,7 @@ def _join_scripts(scripts: dict[str, bytes], scratch: Path) -> list[ImportSource
     with_rows = [name for name, data in scripts.items() if _NACOS_ROW.search(data)]
     if not with_rows:
         return []
-    # MySQL ignores subfolders, where projects keep upgrades and the scripts for other databases.
+    # Like the MySQL image, skip deeper folders, where projects keep upgrades and scripts for other databases.
     depth = min(name.count("/") for name in with_rows)
     names = sorted(name for name, data in scripts.items() if data and name.count("/") <= depth)
     path = scratch / "dump.sql"

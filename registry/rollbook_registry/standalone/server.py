@@ -1,4 +1,4 @@
-"""A registry that also passes the health checks and waits that projects have written for Nacos."""
+"""A registry that is compatible with the health checks and wait scripts that were written for Nacos."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY, ma
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.console.lazy_loading import wants_html
-from rollbook_registry.standalone.environment import PASSWORD_VARIABLE
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
 if TYPE_CHECKING:
@@ -50,8 +49,8 @@ class StandaloneServer(RegistryServer):
     async def _prepare_first_administrator(self) -> None:
         if self._password and not await self.logins.users.ensure_development_administrator(self._password):
             click.echo(
-                f"Warning: {PASSWORD_VARIABLE} applies only to the first start, and the administrator now "
-                "has another password. To start over, delete the volume."
+                "Warning: The configured password applies only to the first start with logins, and it does "
+                "not match the administrator's current password. To reset it, delete the data volume."
             )
 
     async def _open_http_port(

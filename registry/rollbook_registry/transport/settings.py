@@ -25,10 +25,10 @@ class TransportSettings(SettingsGroup):
     )
     allowed_hosts: tuple[str, ...] = setting(
         (),
-        "Comma-separated hostnames that a registry listening on loopback, or the standalone image without "
-        "logins, accepts in the Host header, such as the name of a local reverse proxy. IP addresses, "
-        "localhost, names without a dot, container names, and the machine's own hostname are always "
-        "accepted.",
+        "Comma-separated hostnames to accept in the Host header, such as the name of a local reverse proxy. "
+        "The header is checked when the registry listens on loopback, and in the standalone image when "
+        "logins are off. IP addresses, localhost, names without a dot, private names such as "
+        "host.docker.internal, and the machine's own hostname are always accepted.",
         danger="A website served under one of these names can read all instance lists through a browser on "
         "this machine.",
     )

@@ -297,7 +297,8 @@ def test_variables_of_other_programs_are_ignored(settings):
     assert {"ROLLBOOK_CACHE", "ROLLBOOK_KEEP_CLUSTER"} <= named
     # Skip service links, because recognizing them requires a realistic value. The previous test covers them.
     named = {name for name in named if not re.search(r"_(PORT|SERVICE_HOST|SERVICE_PORT)(_|$)", name)}
-    # Only the standalone image reads this variable. The plain registry rejects it rather than stay open.
+    # Only the standalone image reads this variable. `rollbook-registry` rejects it, because ignoring it
+    # could leave the registry running without authentication.
     named.remove("ROLLBOOK_NACOS_ADMIN_PASSWORD")
     check_environment_variables(dict.fromkeys(named, "x"), own)
 

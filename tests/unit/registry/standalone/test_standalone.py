@@ -119,7 +119,7 @@ def container(tmp_path):
     made.stop()
 
 
-def test_it_starts_open_with_a_short_log_and_accepts_the_usual_login(container):
+def test_by_default_the_log_is_short_and_the_default_nacos_credentials_work(container):
     warning, ready, _ = container.start(
         NACOS_AUTH_TOKEN="x", JVM_XMS="1g", NACOS_AUTH_ENABLE="false"
     ).splitlines()
@@ -258,7 +258,7 @@ def test_a_folder_for_each_service_is_imported_into_the_default_group(container)
         ("nacos.sql.gz", gzip.compress(DUMP.encode())[:-20]),
     ],
 )
-def test_a_damaged_source_stops_the_start_until_it_is_repaired(container, name, content):
+def test_a_damaged_source_prevents_startup_until_it_is_repaired(container, name, content):
     container.mount(f"import/{name}", content)
     assert str(container.home / "import" / name) in container.fail()
     (container.home / "import" / name).unlink()
@@ -299,12 +299,12 @@ def test_the_password_can_come_from_a_file(container):
         ({"NACOS_APPLICATION_PORT": "http"}, "NACOS_APPLICATION_PORT"),
     ],
 )
-def test_a_variable_that_cannot_be_honored_stops_the_start(container, variables, expected):
+def test_an_invalid_or_unsupported_variable_prevents_startup(container, variables, expected):
     assert expected in container.fail(**variables)
     assert not (container.home / "data").exists()
 
 
-def test_each_store_of_nacos_gets_one_warning_that_says_how_to_import(container):
+def test_each_ignored_data_source_causes_one_warning_that_explains_how_to_import_it(container):
     for name in ("conf/application.properties", "data/derby-data/service.properties", "data/protocol/raft"):
         container.mount(name, "a")
     database = {
