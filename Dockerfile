@@ -99,12 +99,12 @@ RUN pip --python /opt/rollbook/bin/python install --no-compile --require-hashes 
 FROM base AS standalone
 LABEL org.opencontainers.image.title="rollbook-standalone" \
       org.opencontainers.image.description="Rollbook as a replacement for a Nacos container in development and tests"
-# Health checks that were written for Nacos run curl. Its version is not pinned, because Debian removes a version
-# when it publishes a security update. A new named volume inherits the mode of the data directory, which must be
-# writable by whichever user `--user` selects.
+# Health checks that were written for Nacos run curl or wget. Their versions are not pinned, because Debian removes
+# a version when it publishes a security update. A new named volume inherits the mode of the data directory, which
+# must be writable by whichever user `--user` selects.
 # hadolint ignore=DL3008
 RUN apt-get update \
- && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends curl \
+ && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends curl wget \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb \
  && install -d -m 1777 /home/nacos/data
 COPY --from=standalone-build /opt/rollbook /opt/rollbook

@@ -160,6 +160,7 @@ def test_health_checks_that_were_written_for_nacos_pass(project, environment):
     statuses = {check: project.execute(*curl, f"http://localhost:{check}") for check in HEALTH_CHECKS}
     assert statuses == dict.fromkeys(HEALTH_CHECKS, "200")
     assert project.execute(*curl, "--head", "http://localhost:8848/nacos/index.html") == "200"
+    project.execute("wget", "--quiet", "--spider", "http://localhost:8848/nacos/actuator/health")
 
 
 @pytest.mark.parametrize(

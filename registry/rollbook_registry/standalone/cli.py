@@ -74,7 +74,7 @@ def _run(home: Path, given_password: str, settings: StandaloneSettings) -> None:
 
 
 def _import_in_child_process(mounts: list[Path], settings: StandaloneSettings) -> None:
-    """Import in a child process, so that the server keeps neither its memory nor its logging configuration."""
+    """Import in a child process, so that its memory and logging settings do not affect the server."""
     child = os.fork()
     if not child:
         _import_and_exit(mounts, settings)

@@ -36,8 +36,12 @@ _SKIPPED_ITEMS: Final = "could not be imported; see the warnings above"
 
 
 def list_mounts(home: Path) -> list[Path]:
-    """Return ``import``, for the default namespace, and each ``import-NAMESPACE`` that exists."""
-    return sorted([*home.glob("import"), *home.glob("import-*")])
+    """Return each ``import-NAMESPACE`` that exists, and then ``import``.
+
+    The first source of a configuration takes precedence. A dump comes last, because it can contain
+    placeholders for the files that a project's users copy into one namespace.
+    """
+    return [*sorted(home.glob("import-*")), *home.glob("import")]
 
 
 def is_imported(mount: Path, data_dir: Path) -> bool:
@@ -88,10 +92,10 @@ async def _import_mount(mount: Path, server: RegistryServer) -> None:
     # Print the groups, because an application that reads from a different group silently uses its defaults.
     groups = ", ".join(sorted({f"{key.namespace}/{key.group}" for key in added}))
     names = ", ".join(source.name for source in sources)
-    click.echo(
-        f"Imported {format_count(len(added), 'configuration')} from {names}"
-        + (f" into {groups}." if added else ".")
-    )
+    destination = f" into {groups}" if added else ""
+    click.echo(f"Imported {format_count(len(added), 'configuration')} from {names}{destination}.")
+    if existing:
+        click.echo(f"Any configuration in {mount} that already existed has kept its content.")
 
 
 def _choose_scratch_parent(data_dir: Path) -> Path | None:

@@ -186,8 +186,8 @@ def test_a_mount_that_is_added_later_is_imported_without_overwriting_anything(co
 
 
 def test_an_interrupted_import_opens_no_port_and_is_repeated(container):
-    container.mount("import/a.yaml", "a: 1")
-    container.mount("import-dev", SCHEMA + "".join(insert(f"c{n}") for n in range(300)))
+    container.mount("import-dev/a.yaml", "a: 1")
+    container.mount("import", SCHEMA + "".join(insert(f"c{n}") for n in range(300)))
     container.launch()
     assert "Imported 1 configuration" in container.read_until("Imported")
     os.killpg(container.process.pid, signal.SIGSTOP)
@@ -241,6 +241,18 @@ def test_the_name_of_a_mount_selects_the_namespace_and_a_skipped_file_is_only_a_
     assert ("too/deep.yaml" in output, "into dev/A_GROUP." in output) == (True, True)
     assert ("chart" in output, "--group" in output) == (False, False)
     assert (container.list_configs(), container.list_configs("dev")) == ([], ["A_GROUP/app.yaml"])
+
+
+def test_plain_files_take_precedence_over_the_placeholders_in_a_dump(container):
+    container.mount(
+        "import/nacos.sql",
+        SCHEMA
+        + (insert("a", "placeholder") + insert("b.yaml", "placeholder")).replace("'G'", "'DEFAULT_GROUP'"),
+    )
+    container.mount("import-public/a", "real")
+    container.mount("import/b.yaml", "real")
+    assert "that already existed has kept its content" in container.start()
+    assert [container.request("GET", f"/configs/{name}") for name in ("a", "b.yaml")] == [(200, "real")] * 2
 
 
 def test_a_folder_for_each_service_is_imported_into_the_default_group(container):

@@ -220,7 +220,8 @@ def _check_get_host(request: web.Request) -> None:
     if not is_allowed_host(host, hosts):
         raise Problem(
             "forbidden",
-            f"host {host.decode(errors='replace')[:80]!r} is not an allowed name for this registry",
+            f"host {host.decode(errors='replace')[:80]!r} is not an allowed name for this registry; to "
+            "allow it, set --allowed-hosts or ROLLBOOK_ALLOWED_HOSTS",
             field="Host",
             accepted="localhost, an IP address, a name without dots, or a name listed in --allowed-hosts",
         )
