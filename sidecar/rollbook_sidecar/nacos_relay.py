@@ -1,7 +1,7 @@
 """Relays the application's Nacos connections from loopback to the registry, with the pod's credentials.
 
-The relay copies bytes and does not parse the Nacos protocols, although it scans the application's requests to
-detect a registration. Its own protocol is described in ``rollbook_common.net.nacos_relay``.
+The relay copies bytes and does not parse the Nacos protocols. Its own protocol is described in
+``rollbook_common.net.nacos_relay``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import contextlib
 import errno
 import functools
 import random
-import re
 import time
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
@@ -26,6 +25,7 @@ from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.kubernetes.interrupted_starts import PERIODS_FIELD, format_periods
 from rollbook_common.net import nacos_relay as relay
 from rollbook_common.program.log_throttle import LogThrottle
+from rollbook_sidecar.lifecycle.nacos_traffic import SLOW_RESPONSE_TIME, TrafficWatcher
 
 if TYPE_CHECKING:
     import ssl
@@ -43,17 +43,7 @@ MAX_CONNECTIONS: Final = 128
 TOKEN_CHECK_INTERVAL: Final = 5.0
 """Seconds between checks for a renewed token. The kubelet renews a token minutes before it expires."""
 
-SLOW_CONNECTION_TIME: Final = 2.0
-"""Connecting for longer than this is an interruption, because Nacos clients time out after 3 seconds."""
-
 _TLS_HANDSHAKE_START: Final = b"\x16\x03"
-
-_REGISTRATION: Final = re.compile(rb"InstanceRequest|SubscribeServiceRequest|/ns/instance")
-"""Matches the gRPC and HTTP requests that register or subscribe.
-
-Spring and Dubbo send these requests only after they have read their configurations. Subscriptions are
-included because some applications only call services and never register.
-"""
 
 _OLD_REGISTRY: Final = (
     "the registry is too old to accept relayed Nacos connections; upgrade it to the version of this sidecar"
@@ -85,6 +75,7 @@ class NacosRelay:
             for address in settings.registry
         ]
         self._startup = startup
+        self._runs_spring = settings.nacos_spring
         self._token = token
         self._tls = tls
         frameworks = {
@@ -148,11 +139,12 @@ class NacosRelay:
                 if subprotocol == relay.HTTP_SUBPROTOCOL:
                     await _respond_unavailable(reader, writer, reason)
                 return
-            if time.monotonic() - accepted_at > SLOW_CONNECTION_TIME:
+            if time.monotonic() - accepted_at > SLOW_RESPONSE_TIME:
                 self._startup.note_interruption()
+            watcher = TrafficWatcher(self._startup, runs_spring=self._runs_spring)
             copies = [
-                asyncio.create_task(self._copy_to_registry(reader, registry)),
-                asyncio.create_task(_copy_to_application(registry, writer)),
+                asyncio.create_task(self._copy_to_registry(reader, registry, watcher)),
+                asyncio.create_task(_copy_to_application(registry, writer, watcher)),
             ]
             renewal = asyncio.create_task(self._send_renewed_tokens(registry, authorization))
             try:
@@ -162,6 +154,7 @@ class NacosRelay:
                 if subprotocol == relay.GRPC_SUBPROTOCOL and is_application_connected:
                     self._startup.note_interruption()
             finally:
+                watcher.close()
                 for task in (*copies, renewal):
                     task.cancel()
                 await asyncio.gather(*copies, renewal, return_exceptions=True)
@@ -194,16 +187,15 @@ class NacosRelay:
                 if not urls:
                     raise
 
-    async def _copy_to_registry(self, reader: asyncio.StreamReader, registry: ClientWebSocket) -> None:
+    async def _copy_to_registry(
+        self, reader: asyncio.StreamReader, registry: ClientWebSocket, watcher: TrafficWatcher
+    ) -> None:
         data = await _read_chunk(reader)
         if data.startswith(_TLS_HANDSHAKE_START):
             self._log_failure("the application uses TLS; remove its TLS options, because the relay adds TLS")
             return
-        has_registered = False
         while data:
-            if not has_registered and _REGISTRATION.search(data):
-                has_registered = True
-                self._startup.note_registration()
+            watcher.note_request(data)
             await registry.send_websocket_message(data)
             data = await _read_chunk(reader)
         await registry.send_websocket_message(relay.APPLICATION_CLOSED)
@@ -228,12 +220,15 @@ async def _read_chunk(reader: asyncio.StreamReader) -> bytes:
         return b""  # the kernel resets the connection of a process that is killed with unread data
 
 
-async def _copy_to_application(registry: ClientWebSocket, writer: asyncio.StreamWriter) -> None:
+async def _copy_to_application(
+    registry: ClientWebSocket, writer: asyncio.StreamWriter, watcher: TrafficWatcher
+) -> None:
     """Copy until the WebSocket closes.
 
     Write errors are ignored, so that `_copy_to_registry` can detect the application's exit and report it.
     """
     while (data := await registry.receive_websocket_message()) is not None:
+        watcher.note_response()
         if not writer.is_closing():
             writer.write(data)
             with contextlib.suppress(OSError):

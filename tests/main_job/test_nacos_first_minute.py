@@ -15,6 +15,7 @@ from tests.support.registry.servers import until
 
 from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
 from rollbook_operator.webhook.core.startup_order import make_loopback_probe
+from rollbook_sidecar.lifecycle.nacos_traffic import SLOW_RESPONSE_TIME
 
 pytestmark = pytest.mark.slow
 
@@ -26,6 +27,8 @@ class StartingPod(Scene):
         await self.start(is_reported=False, **settings)
         await self.sidecar.end()
         self.is_open, self.delay, self._writers = True, 0, []
+        self.is_responsive = asyncio.Event()
+        self.is_responsive.set()
         proxy = await asyncio.start_server(self._forward, "127.0.0.1", 0)
         self.stack.callback(proxy.close)
         self.stack.callback(self.cut_connections)
@@ -41,6 +44,7 @@ class StartingPod(Scene):
         async def copy(source, sink):
             with contextlib.closing(sink), contextlib.suppress(OSError):
                 while data := await source.read(65536):
+                    await self.is_responsive.wait()
                     sink.write(data)
 
         if not self.is_open:
@@ -55,9 +59,9 @@ class StartingPod(Scene):
         for writer in self._writers:
             writer.close()
 
-    async def restart_sidecar(self):
+    async def restart_sidecar(self, **variables):
         await self.sidecar.end()
-        await self.start_sidecar(**self._variables)
+        await self.start_sidecar(**self._variables | variables)
 
     async def run_probe(self, *, waits=True):
         """Run the sidecar's startup probe, and return its output, which is empty if it has passed."""
@@ -92,10 +96,17 @@ async def pod(launcher, tmp_path):
         yield StartingPod(launcher, stack, tmp_path)
 
 
-async def start_application(pod, **settings):
+async def start_application(pod, variables=(), **settings):
     await pod.start_with_proxy(**settings)
-    await pod.restart_sidecar()
-    await pod.start_container(int(time.time()) - 10)
+    await pod.restart_sidecar(**dict(variables))
+    # On a busy machine, the first request can be slow enough to be an interruption, so start after it.
+    await read_config(await pod.connect())
+    await asyncio.sleep(1)
+    await pod.start_container(int(time.time()))
+
+
+async def read_config(client):
+    await client.ask("ConfigQueryRequest", dataId="app.yaml", group="DEFAULT_GROUP", tenant="shop")
 
 
 async def test_only_the_first_start_of_a_pod_waits_for_the_registry(pod):
@@ -160,6 +171,43 @@ async def test_a_connection_that_breaks_before_the_registration_is_an_interrupti
     assert await pod.is_reported()
 
 
+async def test_a_read_that_stalls_on_an_open_connection_is_an_interruption(pod):
+    await start_application(pod)
+    client = await pod.connect()
+    await read_config(client)
+    await asyncio.sleep(SLOW_RESPONSE_TIME + 0.5)
+    assert not await pod.is_reported()
+    pod.is_responsive.clear()
+    asyncio.get_running_loop().call_later(SLOW_RESPONSE_TIME + 1, pod.is_responsive.set)
+    await read_config(client)
+    assert await pod.is_reported()
+
+
+@pytest.mark.parametrize("runs_spring", [True, False])
+async def test_listening_to_a_configuration_completes_the_start_only_for_spring(pod, runs_spring):
+    await start_application(pod, {"NACOS_SPRING": str(runs_spring).lower()})
+    await (await pod.connect()).ask("ConfigBatchListenRequest", configListenContexts=[])
+    await pod.turn_application_away()
+    assert await pod.is_reported() is not runs_spring
+
+
+@pytest.mark.parametrize("is_connection_cut", [True, False])
+async def test_a_container_that_restarts_while_the_application_is_connected_is_not_reported(
+    pod, is_connection_cut
+):
+    await start_application(pod)
+    client = await pod.connect()
+    assert await register(client) == 0
+    await asyncio.sleep(1)
+    await pod.start_container(int(time.time()))
+    await asyncio.sleep(1)
+    if is_connection_cut:
+        pod.cut_connections()
+        await client.over()
+    await pod.turn_application_away()
+    assert not await pod.is_reported()
+
+
 async def test_a_slow_connection_is_an_interruption(pod):
     await start_application(pod)
     pod.delay = 2.5
@@ -170,6 +218,7 @@ async def test_a_slow_connection_is_an_interruption(pod):
 
 async def test_a_sidecar_restart_before_the_registration_is_an_interruption(pod):
     await start_application(pod)
+    await asyncio.sleep(1)
     await pod.restart_sidecar()
     assert await pod.is_reported()
 

@@ -37,6 +37,7 @@ class NacosStartup:
         self._path = cache_dir / "nacos-startup" if cache_dir else None
         self._wall = wall
         self._state = _State()
+        self._registered_connections = 0
         self._has_save_failed = False
 
     @property
@@ -62,10 +63,19 @@ class NacosStartup:
             self._update_state(has_waited=True)
         return "" if self._state.has_waited else f"waiting for the Rollbook registry: {connection_error}"
 
-    def note_registration(self) -> None:
+    def add_registered_connection(self) -> None:
+        self._registered_connections += 1
         self._update_state(registered_at=int(self._wall()))
 
+    def remove_registered_connection(self) -> None:
+        # The registered process was running until now, so a container that restarted earlier is not the
+        # application. Exclude the current second, in which the application's own container can restart.
+        self._registered_connections -= 1
+        self._update_state(registered_at=max(self._state.registered_at, int(self._wall()) - 1))
+
     def note_interruption(self, *, seconds_ago: int = 0) -> None:
+        if self._registered_connections:
+            return
         state, at = self._state, int(self._wall()) - seconds_ago
         self._update_state(periods=add_interruption(state.periods, registered_at=state.registered_at, now=at))
 
