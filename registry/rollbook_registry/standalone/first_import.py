@@ -76,6 +76,7 @@ async def _import_mount(mount: Path, server: RegistryServer) -> None:
     namespace = check_namespace(mount.name.partition("-")[2] or DEFAULT_NAMESPACE, str(mount))
     data_dir, catalog = server.settings.data_dir, server.configs.catalog
     existing = set(catalog.list_keys())
+    click.echo(f"Importing {mount} ...")
     with tempfile.TemporaryDirectory(dir=_choose_scratch_parent(data_dir)) as scratch:
         sources = find_sources(mount, Path(scratch))
         for source in sources:
@@ -95,7 +96,10 @@ async def _import_mount(mount: Path, server: RegistryServer) -> None:
     destination = f" into {groups}" if added else ""
     click.echo(f"Imported {format_count(len(added), 'configuration')} from {names}{destination}.")
     if existing:
-        click.echo(f"Any configuration in {mount} that already existed has kept its content.")
+        click.echo(
+            f"{'Note' if added else 'Warning'}: {mount} has not replaced any configuration that already "
+            "existed. To import all mounts from scratch, delete the data volume."
+        )
 
 
 def _choose_scratch_parent(data_dir: Path) -> Path | None:

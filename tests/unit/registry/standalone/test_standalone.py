@@ -251,7 +251,7 @@ def test_plain_files_take_precedence_over_the_placeholders_in_a_dump(container):
     )
     container.mount("import-public/a", "real")
     container.mount("import/b.yaml", "real")
-    assert "that already existed has kept its content" in container.start()
+    assert "has not replaced any configuration" in container.start()
     assert [container.request("GET", f"/configs/{name}") for name in ("a", "b.yaml")] == [(200, "real")] * 2
 
 
