@@ -33,7 +33,19 @@ if TYPE_CHECKING:
 DEFAULT_USER_ID: Final = 65532
 
 
-def main() -> None:
+@click.command(
+    "rollbook-standalone",
+    context_settings={"ignore_unknown_options": True, "help_option_names": ["-h", "--help"]},
+)
+@click.argument("options", nargs=-1, type=click.UNPROCESSED)
+def main(options: tuple[str, ...]) -> None:
+    """Run the Rollbook registry in place of a Nacos container, for development and tests.
+
+    The first start imports the configurations that are mounted at /home/nacos/import. To require logins, set
+    NACOS_AUTH_ENABLE=true and set ROLLBOOK_NACOS_ADMIN_PASSWORD to a password.
+
+    OPTIONS are the options of rollbook-registry. Pass --help-all to list them.
+    """
     # Process 1 ignores every signal that it does not handle, and the registry's handlers do not exist yet.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     home = Path(os.environ.pop("ROLLBOOK_STANDALONE_HOME", "/home/nacos"))
@@ -47,7 +59,7 @@ def main() -> None:
         summary="Run the Rollbook registry in place of a Nacos container, for development and tests.",
         version=__version__,
         groups=OPTION_GROUPS,
-    )(functools.partial(_run, home, password))()
+    )(functools.partial(_run, home, password))(options)
 
 
 def _run(home: Path, given_password: str, settings: StandaloneSettings) -> None:

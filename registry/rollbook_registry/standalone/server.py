@@ -16,7 +16,7 @@ from rollbook_registry.console.lazy_loading import wants_html
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
 if TYPE_CHECKING:
-    from aiohttp.typedefs import Handler
+    from collections.abc import Awaitable, Callable
 
     from rollbook_registry.api.http.declarations.route_types import Route
     from rollbook_registry.auth.authenticator import Authenticator
@@ -71,7 +71,9 @@ class StandaloneServer(RegistryServer):
         return port
 
     @web.middleware
-    async def _respond_to_health_checks(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _respond_to_health_checks(
+        self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+    ) -> web.StreamResponse:
         """Return status 200 where Nacos does, because some scripts do not accept a redirect."""
         path = request.path.removesuffix("/")
         if request.method in {"GET", "HEAD"}:

@@ -33,12 +33,12 @@ def fail(task):
     future = task._fut_waiter
     future.cancel() if future is not None and not future.done() else loop.call_soon(fail, task)
 
-async def run_registry(settings, run=cli.run_registry):
+async def run_registry(*arguments, run=cli.run_registry):
     global loop
     loop = asyncio.get_running_loop()
     find = lambda: next(task for task in asyncio.all_tasks() if task.get_name() == NAME)
     loop.add_signal_handler(signal.SIGUSR1, lambda: fail(find()))
-    return await run(settings)
+    return await run(*arguments)
 
 NAME = sys.argv.pop(1)
 cli.run_registry = run_registry
