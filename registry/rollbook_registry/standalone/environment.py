@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem, bad_value
+from rollbook.model.identifiers import MAX_PORT
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET
 from rollbook_registry.app.nacos_variables import LOGIN_VARIABLES, find_login_request, parse_switch
 from rollbook_registry.auth.core import password_rules
@@ -14,12 +14,13 @@ from rollbook_registry.auth.first_administrator import read_password_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
+    from pathlib import Path
 
     from rollbook_registry.app.settings import RegistrySettings
 
 PASSWORD_VARIABLE: Final = "ROLLBOOK_NACOS_ADMIN_PASSWORD"  # noqa: S105  # a variable name, not a secret
 
-_MAX_PORT: Final = 65_535
+_MAX_HTTP_PORT: Final = MAX_PORT - GRPC_PORT_OFFSET
 _DATABASE_VARIABLE: Final = re.compile(
     r"(?:SPRING_DATASOURCE|SPRING_SQL_INIT)_PLATFORM|(?:MYSQL|PGSQL|POSTGRESQL)_\w+|DB_URL(?:_\d+)?"
 )
@@ -55,8 +56,8 @@ def choose_defaults(environment: Mapping[str, str], home: Path) -> dict[str, str
 
 def read_port(environment: Mapping[str, str], name: str, default: int) -> int:
     text = environment.get(name, "").strip() or str(default)
-    if not re.fullmatch(r"[0-9]{1,5}", text) or int(text) > _MAX_PORT - GRPC_PORT_OFFSET:
-        raise bad_value(name, text, f"a port number up to {_MAX_PORT - GRPC_PORT_OFFSET}")
+    if not re.fullmatch(r"[0-9]{1,5}", text) or int(text) > _MAX_HTTP_PORT:
+        raise bad_value(name, text, f"a port number up to {_MAX_HTTP_PORT}")
     return int(text)
 
 
@@ -73,7 +74,7 @@ def choose_password(environment: Mapping[str, str], settings: RegistrySettings, 
                 "bad_value", f"set either {PASSWORD_VARIABLE} or {PASSWORD_VARIABLE}_FILE, not both"
             )
         try:
-            given = read_password_file(Path(path))
+            given = read_password_file(path)
         except (OSError, ValueError) as error:
             raise Problem("bad_value", f"cannot read {PASSWORD_VARIABLE}_FILE: {error}") from None
     if not given:

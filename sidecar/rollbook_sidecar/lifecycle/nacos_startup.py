@@ -13,7 +13,6 @@ from rollbook_common.kubernetes.interrupted_starts import Period, add_interrupti
 from rollbook_sidecar.discovery.cache_file import describe_os_error
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from pathlib import Path
 
 log = structlog.get_logger("rollbook.sidecar")
@@ -33,9 +32,8 @@ class NacosStartup:
     so its restarted sidecar behaves like a new one.
     """
 
-    def __init__(self, cache_dir: Path | None, *, wall: Callable[[], float] = time.time) -> None:
+    def __init__(self, cache_dir: Path | None) -> None:
         self._path = cache_dir / "nacos-startup" if cache_dir else None
-        self._wall = wall
         self._state = _State()
         self._registered_connections = 0
         self._has_save_failed = False
@@ -65,18 +63,18 @@ class NacosStartup:
 
     def add_registered_connection(self) -> None:
         self._registered_connections += 1
-        self._update_state(registered_at=int(self._wall()))
+        self._update_state(registered_at=int(time.time()))
 
     def remove_registered_connection(self) -> None:
         # The registered process was running until now, so a container that restarted earlier is not the
         # application. Exclude the current second, in which the application's own container can restart.
         self._registered_connections -= 1
-        self._update_state(registered_at=max(self._state.registered_at, int(self._wall()) - 1))
+        self._update_state(registered_at=max(self._state.registered_at, int(time.time()) - 1))
 
     def note_interruption(self, *, seconds_ago: int = 0) -> None:
         if self._registered_connections:
             return
-        state, at = self._state, int(self._wall()) - seconds_ago
+        state, at = self._state, int(time.time()) - seconds_ago
         self._update_state(periods=add_interruption(state.periods, registered_at=state.registered_at, now=at))
 
     def _update_state(self, **changes: object) -> None:
