@@ -70,7 +70,7 @@ def wait_for_client(project):
 
 
 def request_published_port(engine, path, form=""):
-    """Send a request from outside the containers, which is a POST request if there is a form."""
+    """Send a request to the published port. Use POST if ``form`` is given, and GET otherwise."""
     program = (
         "import sys, urllib.request;"
         "print(urllib.request.urlopen(sys.argv[1], sys.argv[2].encode() or None).read().decode(), end='')"

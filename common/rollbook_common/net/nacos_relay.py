@@ -25,7 +25,7 @@ MAX_MESSAGE_BYTES: Final = 2 * MAX_CHUNK_BYTES
 
 RELAY_HOST: Final = "127.0.0.1"
 SECOND_RELAY_HOST: Final = "127.0.0.2"
-"""The address for the webhook's host aliases if a pod has no owner and has an alias for `RELAY_HOST`."""
+"""An alternative address for host aliases, used if a standalone pod already has one for `RELAY_HOST`."""
 RELAY_PORT: Final = 8848
 GRPC_PORT_OFFSET: Final = 1000
 """Nacos clients derive their gRPC port from the HTTP port."""

@@ -209,7 +209,7 @@ class NacosPodReporter:
             for others in report.other_servers:
                 self._warn(others.uid, "OtherNacosServer", f"{others.describe()}. {others.advice}")
             for start in report.interrupted_starts:
-                # Kubernetes deletes an Event after an hour, but this problem lasts until someone acts.
+                # Repeat the Event while the problem persists, because Events expire after an hour.
                 repetition = int((self._wall() - start.started_at) // REMINDER_INTERVAL)
                 self._warn(
                     start.uid, "StartedWithoutRegistry", f"{start.describe()}. {start.advice}", repetition

@@ -1,4 +1,4 @@
-"""Translates the variables and mounts of a Nacos container, and explains the ones that have no effect."""
+"""Translates Nacos environment variables into settings, and warns about ignored variables and mounts."""
 
 from __future__ import annotations
 
@@ -62,7 +62,11 @@ def read_port(environment: Mapping[str, str], name: str, default: int) -> int:
 
 
 def choose_password(environment: Mapping[str, str], settings: RegistrySettings, given: str) -> str:
-    """Return the administrator's password, which is empty only if logins are off, or raise a `Problem`."""
+    """Return the administrator's password, or an empty string if authentication is disabled.
+
+    Raises:
+        Problem: The password is missing or invalid, or the authentication settings conflict.
+    """
     request = find_login_request(environment)
     if not settings.needs_login:
         if request:
@@ -89,7 +93,7 @@ def choose_password(environment: Mapping[str, str], settings: RegistrySettings, 
 
 
 def find_warnings(environment: Mapping[str, str], home: Path, password: str) -> Iterator[str]:
-    """Yield a warning about the container's security, and one for each store that Rollbook cannot use."""
+    """Yield warnings about insecure settings and about Nacos data sources that Rollbook ignores."""
     if not password:
         yield (
             "Logins are off, so anyone who can reach this container can read and change all data. To require "

@@ -29,7 +29,7 @@ _NACOS_ROW: Final = re.compile(rb"\b(?:insert|replace)\b[^;(]{0,200}\bconfig_inf
 
 
 class ImportSource(NamedTuple):
-    """A path for the CLI, and the name by which the user knows it."""
+    """A file or directory to pass to the CLI, and the name to display for it in messages."""
 
     path: Path
     name: str
@@ -45,7 +45,7 @@ def find_sources(mount: Path, scratch: Path) -> list[ImportSource]:
     plain, exports = [], []
     scripts: dict[str, bytes] = {}
     for path in files:
-        # A file that is mounted directly has lost its name, so only its content can identify it.
+        # A single-file mount has no file extension, so detect its type from its content.
         if path.suffix.lower() == ".zip" or (path == mount and zipfile.is_zipfile(path)):
             if zipped := dict(_read_zipped_scripts(path)):
                 scripts |= zipped
@@ -88,7 +88,7 @@ def _read_zipped_scripts(path: Path) -> Iterator[tuple[str, bytes]]:
 
 
 def _keep_nacos_script(name: str, data: bytes) -> bytes:
-    """Return a script without compression or a byte order mark, or nothing if it does not concern Nacos."""
+    """Return a script without compression or a byte order mark, or ``b""`` if it uses no Nacos table."""
     try:
         if data.startswith(b"\x1f\x8b"):
             data = gzip.decompress(data)

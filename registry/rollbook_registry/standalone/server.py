@@ -34,7 +34,7 @@ _HEALTH_PATHS: Final = frozenset({"/v3/console/health/readiness", "/v3/console/h
 class StandaloneSettings(RegistrySettings):
     @property
     def checks_host_names(self) -> bool:
-        """The ports are usually published on a developer's machine, where a web page could reach them."""
+        """Check the Host header unless logins are required, because a browser can reach published ports."""
         return not self.needs_login
 
 

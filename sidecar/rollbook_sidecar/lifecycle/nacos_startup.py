@@ -25,7 +25,7 @@ class _State(msgspec.Struct, frozen=True):
 
 
 class NacosStartup:
-    """Owns what the sidecar knows about the start of its pod's Nacos application.
+    """Tracks the startup state of the pod's Nacos application.
 
     The state is saved in the cache directory, which survives container restarts. A restarted sidecar
     therefore neither waits again nor forgets an interruption. A pod with ``hostIPC`` has no such directory,

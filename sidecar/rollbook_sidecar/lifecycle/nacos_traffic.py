@@ -1,4 +1,4 @@
-"""Watches one relayed connection for signs of how the application's start is going.
+"""Detects registrations and stalled configuration reads on a relayed connection.
 
 The requests are recognized by name, without parsing their protocols.
 """
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup
 
 SLOW_RESPONSE_TIME: Final = 2.0
-"""A wait of this many seconds is an interruption, because Nacos clients time out after 3 seconds."""
+"""Seconds before a pending request is treated as failed. Nacos clients time out after 3 seconds."""
 
 _CONFIG_READ: Final = re.compile(rb"ConfigQueryRequest|/cs/configs?\?")
 
@@ -26,7 +26,7 @@ Subscriptions are included because some applications only call services and neve
 _SPRING_REGISTRATION: Final = re.compile(
     _REGISTRATION.pattern + rb"|ConfigBatchListenRequest|/configs/listener"
 )
-"""Spring also listens only after it has read all configurations, but other clients can alternate the two."""
+"""Also matches listener requests, which Spring sends only after it has read all of its configurations."""
 
 
 class TrafficWatcher:

@@ -100,7 +100,7 @@ def plan_redirection(
 def create_alias_patch(
     metadata: Mapping[str, Any], spec: Mapping[str, Any], names: list[str]
 ) -> list[dict[str, Any]]:
-    """Return the patch that aliases the names, and removes them from the pod's aliases for other hosts."""
+    """Return the patch that maps the host names to the relay, replacing any conflicting aliases."""
     if not names:
         return []
     aliases = []
