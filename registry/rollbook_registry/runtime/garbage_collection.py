@@ -47,6 +47,16 @@ _DISABLED_THRESHOLD: Final = 2**31 - 1
 """A threshold high enough that Python never starts a full collection by itself."""
 
 
+def count_old_objects() -> int:
+    """Count the objects in the oldest generation without letting another thread run.
+
+    The list from ``gc.get_objects`` also refers to tuples that other threads are still building, and resizing
+    such a tuple raises `SystemError`. Python switches threads only between bytecode instructions, so the list
+    must be created and released within one instruction, which ``map`` achieves.
+    """
+    return sum(map(len, map(gc.get_objects, [2])))
+
+
 class FullCollectionSchedule:
     def __init__(self, now: float, cpu: float, *, interval: float) -> None:
         self._interval = interval
@@ -101,7 +111,7 @@ class GarbageCollector:
             gc.unfreeze()
             gc.collect()
             gc.freeze()
-        elif has_grown and len(gc.get_objects(2)) > MAX_OLD_OBJECTS:
+        elif has_grown and count_old_objects() > MAX_OLD_OBJECTS:
             self._old_garbage += gc.collect()
             gc.freeze()
         elif is_due:

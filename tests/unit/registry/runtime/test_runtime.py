@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
 import time
 import weakref
 from collections import deque
@@ -25,6 +26,7 @@ from rollbook_registry.runtime.garbage_collection import (
     MAX_OLD_OBJECTS,
     FullCollectionSchedule,
     GarbageCollector,
+    count_old_objects,
 )
 from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
 from rollbook_registry.runtime.metrics import RuntimeMetrics
@@ -139,6 +141,29 @@ def test_no_collection_scans_more_than_a_limited_number_of_old_objects(runtime_m
             collector.collect_garbage()
             scanned.append(len(gc.get_objects(2)))
     assert 0 < max(scanned) <= MAX_OLD_OBJECTS
+
+
+def test_counting_old_objects_does_not_break_a_tuple_that_another_thread_is_building():
+    """Python raises SystemError if it has to resize a tuple to which anything else refers."""
+    errors, finished = [], threading.Event()
+
+    def generate():
+        gc.collect(1)  # moves the unfinished tuple to the old generation
+        time.sleep(0.001)  # lets the main thread start counting
+        yield 1
+
+    def build_tuples():
+        try:
+            for _ in range(10):
+                tuple(generate())
+        except SystemError as error:
+            errors.append(error)
+        finished.set()
+
+    threading.Thread(target=build_tuples).start()
+    while not finished.is_set():
+        count_old_objects()
+    assert not errors
 
 
 @pytest.mark.slow
