@@ -78,6 +78,7 @@ nav:
       - guides/dns.md
   - Configurations:
       - guides/configurations.md
+      - guides/releasing.md
       - guides/configuration-files.md
       - guides/safe-rollouts.md
       - guides/configmap-rollouts.md

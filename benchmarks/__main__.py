@@ -25,6 +25,7 @@ SUBJECTS: Final = {
         "registrations",
         "tls",
         "configs",
+        "config_search",
         "checks",
         "store",
         "encryption",

@@ -24,8 +24,10 @@ from rollbook_cli.configs.get_and_list import get_config, list_configs
 from rollbook_cli.configs.gray import gray_commands
 from rollbook_cli.configs.history_and_rollback import list_config_history, roll_back_config
 from rollbook_cli.configs.import_export import export_configs, import_configs
+from rollbook_cli.configs.key_commands import promote_keys, set_key
 from rollbook_cli.configs.proposals import proposal_commands, propose_config
 from rollbook_cli.configs.put import put_config
+from rollbook_cli.configs.replace import replace_in_configs
 from rollbook_cli.configs.rollout import roll_out_config
 from rollbook_cli.configs.search import search_configs
 from rollbook_cli.configs.watch import watch_config
@@ -69,6 +71,9 @@ from rollbook_cli.subcommand_base import GroupWithGlobalOptions, RootGroup
         roll_out_config,
         wait_for_config_maps,
         edit_config,
+        set_key,
+        promote_keys,
+        replace_in_configs,
         propose_config,
         proposal_commands,
         diff_config,

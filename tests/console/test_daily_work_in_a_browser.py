@@ -40,10 +40,10 @@ async def test_a_day_of_work(registry, browser, tmp_path, locale, compare, histo
     await expect(page.locator(":target")).to_contain_text("host: redis.shop.svc")
     await expect(page.locator(":target")).to_be_in_viewport()
 
-    # Someone else changes the port while the host on the line above is being edited.
+    # Someone else changes the pool size while the host is being edited.
     await page.goto(f"{registry.url}{ORDERS}/edit")
     await page.locator("#text").fill(make_yaml().replace("redis.shop.svc", "cache.shop.svc"))
-    other = make_yaml().replace("6379", "6380")
+    other = make_yaml().replace("max-active: 8", "max-active: 9")
     await registry.request("PUT", f"/configs/orders.yaml?namespace={PROD}", data=other.encode())
     await page.locator(REVIEW).click()
     assert await page.locator(".diff .added").all_inner_texts() == ["+    host: cache.shop.svc\n"]
@@ -64,7 +64,7 @@ async def test_a_day_of_work(registry, browser, tmp_path, locale, compare, histo
     assert read(registry) == other
 
     await page.goto(f"{registry.url}/console/configs/compare?from={TEST}&to={PROD}")
-    assert await page.locator(".keys code").all_inner_texts() == ["spring.redis.timeout"] * 2
+    assert await page.locator(".keys code").all_inner_texts() == ["spring.redis.timeout", "3s"] * 2
     await check("namespaces")
     await page.get_by_role("link", name="stock.yaml").click()
     assert await page.locator(".diff .removed, .diff .added").all_inner_texts() == ["-    timeout: 3s\n"]

@@ -212,6 +212,17 @@ def read_text_argument(file: str) -> bytes:
         raise click.UsageError(f"{name}: {error}") from None
 
 
+def read_string_argument(text: str, name: str) -> str:
+    """Return an argument, or the next line of standard input if the argument is '-'."""
+    if text == STANDARD_INPUT:
+        if not (text := sys.stdin.readline()):
+            raise click.UsageError(f"{name} is '{STANDARD_INPUT}', but standard input has no line for it")
+        text = text.removeprefix("\ufeff").rstrip("\r\n")
+    if text != text.encode(errors="replace").decode():
+        raise click.UsageError(f"{name} must be valid UTF-8")
+    return text
+
+
 def convert_text(data: bytes, name: str) -> bytes:
     """Convert content to UTF-8 and tell the user. Raises ``ValueError`` if it cannot be decoded."""
     encoding = detect_content_encoding(data)

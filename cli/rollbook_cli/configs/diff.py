@@ -11,14 +11,12 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from rollbook.model.configs import guess_config_type
 from rollbook.net.http_client import config_url_path
-from rollbook.parsers.findings import ContentError
 from rollbook_cli.configs.content import data_id_argument, fetch_formal_text, read_text_argument
+from rollbook_cli.configs.key_commands import compare_contents, describe_differences, fetch_keyed_content
 from rollbook_cli.connection.namespace_titles import resolve_namespace
 from rollbook_cli.output import exit_codes
 from rollbook_cli.subcommand_base import api_command
-from rollbook_common.configs.keys import KEYED_TYPES, list_settings
 from rollbook_common.configs.text_diff import make_unified_diff, unify_line_ends
 from rollbook_common.program.terminal_output import style
 
@@ -104,11 +102,11 @@ async def diff_config(
 
     Compares the current content with FILE ('-' for standard input), with another version, or with the same
     configuration in another namespace. By default, shows the most recent change. A comparison of two
-    namespaces also lists the keys that only one of them has, on standard error.
+    namespaces also lists the keys that differ, on standard error.
 
     Exits with 0 if there are no differences, 1 if there are differences, and 2 on an error.
 
-    Unlike the console, the command does not mask secrets.
+    Unlike the console, the command does not mask secrets in the diff.
     """
     if file and (from_ or to or from_namespace):
         raise click.UsageError("FILE cannot be combined with --from, --to or --from-namespace")
@@ -125,7 +123,7 @@ async def diff_config(
             )
             diff = format_diff(answer.body.decode(), is_patch=not from_namespace)
             if diff and from_namespace and not (from_ or to):
-                await _report_missing_keys(api, data_id, (from_namespace, api.scope["namespace"]))
+                await _report_different_keys(api, data_id, [from_namespace, api.scope["namespace"]])
     except click.ClickException as error:
         error.show()
         raise click.exceptions.Exit(exit_codes.COMPARISON_FAILED) from None
@@ -134,18 +132,12 @@ async def diff_config(
         raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)
 
 
-async def _report_missing_keys(api: ApiClient, data_id: str, namespaces: tuple[str, str]) -> None:
-    settings = []
-    for namespace in namespaces:
-        present = await fetch_formal_text(api, data_id, namespace=namespace)
-        config_type = present.type if present.type in KEYED_TYPES else guess_config_type(data_id)
-        if config_type not in KEYED_TYPES or present.encrypted_data_key:
-            return
-        try:
-            settings.append(list_settings(present.text, config_type))
-        except ContentError as error:
-            click.echo(f"Warning: cannot compare the keys in {namespace}: {error}", err=True)
-            return
-    for namespace, own, other in zip(namespaces, settings, reversed(settings), strict=True):
-        for relaxed in sorted(own.keys() - other.keys()):
-            click.echo(f"Key only in {namespace}: {own[relaxed][0]}", err=True)
+async def _report_different_keys(api: ApiClient, data_id: str, namespaces: list[str]) -> None:
+    try:
+        source, target = [(await fetch_keyed_content(api, data_id, name))[1] for name in namespaces]
+        comparison = compare_contents(source, target, namespaces)
+    except click.ClickException as error:
+        click.echo(f"Note: only the lines are compared: {error.message}", err=True)
+        return
+    for line in describe_differences(comparison, namespaces):
+        click.echo(line, err=True)

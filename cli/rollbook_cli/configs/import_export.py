@@ -23,7 +23,9 @@ from urllib.parse import quote
 import click
 
 from rollbook.errors import Problem
+from rollbook.model.config_responses import ConfigHistory
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, ConfigKey, compute_md5, guess_config_type
+from rollbook.net.http_client import config_url_path, make_scope_query
 from rollbook_cli.configs.content import (
     change_after_question,
     check_text,
@@ -46,6 +48,7 @@ from rollbook_common.configs.archive import (
     ArchivedConfig,
     ArchiveWriter,
     ConfigArchive,
+    format_origin,
 )
 from rollbook_common.configs.archive_files import ArchiveLimits, SourceFile
 from rollbook_common.configs.archive_layout import move_into_group
@@ -117,6 +120,7 @@ async def export_configs(api: ApiClient, target: Path, groups: str, search: str)
             if present.text:  # It may have been deleted since it was listed.
                 details: dict[str, Any] = {name: getattr(info, name, "") for name in DETAIL_FIELDS}
                 details["encrypted_data_key"] = present.encrypted_data_key
+                details["origin"] = format_origin(info.namespace, info.created_at, present.version)
                 writer.add(ArchivedConfig(info.group, info.data_id, **details), present.text)
                 count += 1
     await _warn_of_gray_releases(api, group=groups, search=search)
@@ -166,6 +170,13 @@ async def _warn_of_gray_releases(api: ApiClient, **filters: str) -> None:
     "--skip-existing", is_flag=True, help="Import only configurations that do not exist in the registry yet."
 )
 @click.option(
+    "--if-changed",
+    type=click.Choice(["fail", "skip", "overwrite"]),
+    default="fail",
+    show_default=True,
+    help="What to do if a configuration has been changed or deleted since it was exported.",
+)
+@click.option(
     "--skip-unreadable",
     is_flag=True,
     help="Skip files that are too large or corrupt instead of aborting the import.",
@@ -179,6 +190,7 @@ async def import_configs(
     source: Path,
     *,
     skip_existing: bool,
+    if_changed: str,
     skip_unreadable: bool,
     yes: bool,
     verbose: bool,
@@ -199,6 +211,9 @@ async def import_configs(
     An existing configuration is overwritten unless you pass --skip-existing. A type in the metadata replaces
     the stored type, but a type inferred from the file's extension does not.
 
+    If you import an export into the namespace that it came from, and that would undo a later change, nothing
+    is published. See --if-changed.
+
     A file that is corrupt or larger than 1 MiB aborts the import, unless you pass --skip-unreadable. Files
     such as README.md, .DS_Store and .git are ignored.
     """
@@ -216,6 +231,8 @@ async def import_configs(
         for name, reason in archive.losses + archive.documents:
             _warn(f"skipping {name}: {reason}")
         planned = await _plan_imports(api, readable, skip_existing=skip_existing)
+        if if_changed != "overwrite" and not skip_existing:
+            planned = await _exclude_outdated(api, planned, skips=if_changed == "skip")
         if planned:
             _print_plan(planned, len(readable), verbose=verbose)
         namespaces = {} if isinstance(archive, ConfigArchive) else await _plan_namespaces(api, archive)
@@ -330,6 +347,43 @@ async def _plan_imports(
         elif not skip_existing and await _differs(api, item, info):
             planned.append(item._replace(present_md5=info.md5, present_type=info.type))
     return planned
+
+
+async def _exclude_outdated(
+    api: ApiClient, planned: list[_PlannedImport], *, skips: bool
+) -> list[_PlannedImport]:
+    """Stop, or return the remaining imports, if some would undo a change that was made after the export."""
+    current, outdated = [], []
+    for item in track_progress(planned, "Checking for later changes"):
+        key = _locate(api, item.config)
+        versions = (
+            await _fetch_history(api, key) if item.config.origin.startswith(f"{key.namespace}/") else []
+        )
+        if item.config.is_outdated(key.namespace, versions):
+            newest = versions[0]
+            author = f" by {newest.changed_by}" if newest.changed_by else ""
+            verb = "changed" if newest.md5 else "deleted"
+            outdated.append(
+                f"{item.config.name} was {verb}{author} after the export (version {newest.version})"
+            )
+        else:
+            current.append(item)
+    if outdated and not skips:
+        advice = "nothing was published; export again, or pass --if-changed skip or --if-changed overwrite"
+        raise click.ClickException("\n".join([*outdated, advice]))
+    for reason in outdated:
+        _warn(f"{reason}, so it is skipped")
+    return current
+
+
+async def _fetch_history(api: ApiClient, key: ConfigKey) -> list[ConfigInfo]:
+    try:
+        path = f"{config_url_path(key.data_id)}/history"
+        return (await api.get(path, ConfigHistory, make_scope_query(key))).versions
+    except RefusedError as error:
+        if error.code != "not_found":
+            raise
+        return []
 
 
 async def _differs(api: ApiClient, item: _PlannedImport, info: ConfigInfo) -> bool:

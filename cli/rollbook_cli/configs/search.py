@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING
 
 import click
 import msgspec
 
+from rollbook_cli.configs.content import read_string_argument
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import (
     describe_namespace,
@@ -36,13 +36,15 @@ if TYPE_CHECKING:
 async def search_configs(api: ApiClient, text: str, output: str, *, all_namespaces: bool) -> None:
     """Find the configurations that contain a key or a string.
 
-    A dotted key such as spring.redis.host also matches nested keys in YAML and JSON. Secrets are searched
-    too, but they are masked in the output. To keep one out of your shell history, pass '-' as TEXT and write
-    it to standard input.
+    A key such as spring.redis.host also matches nested keys in YAML and JSON. You can write it as
+    SPRING_REDIS_HOST, ${spring.redis.host} or spring.redis.host=cache too.
+
+    Secrets are searched, but they are masked in the output. To keep one out of your shell history, pass '-'
+    as TEXT and write it to standard input.
 
     Searches all groups unless you set --group. Exits with 1 if nothing matches.
     """
-    query = {"text": sys.stdin.readline().rstrip("\r\n") if text == "-" else text}
+    query = {"text": read_string_argument(text, "TEXT")}
     if not query["text"]:
         raise click.UsageError("TEXT is empty; pass a key or a string to search for")
     if not all_namespaces:

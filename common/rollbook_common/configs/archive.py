@@ -16,7 +16,7 @@ from __future__ import annotations
 import io
 import unicodedata
 import zipfile
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, Protocol, TypeVar
 
 from rollbook.errors import Problem
 from rollbook.model.configs import CONFIG_TYPES, guess_config_type
@@ -36,7 +36,7 @@ from rollbook_common.configs.zip_reader import iter_zip_files
 from rollbook_common.files.text_encoding import convert_to_utf8
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
 T = TypeVar("T")
 
@@ -56,6 +56,7 @@ class ArchivedConfig(NamedTuple):
         is_type_inferred: whether the type comes from the file extension rather than from the metadata. An
             inferred type never replaces the type of an existing configuration.
         namespace: the destination, if the source covers several namespaces.
+        origin: the version that was exported, from `format_origin`. Exports from Nacos do not have it.
     """
 
     group: str
@@ -70,6 +71,7 @@ class ArchivedConfig(NamedTuple):
     encrypted_data_key: str = ""
     is_type_inferred: bool = False
     namespace: str = ""
+    origin: str = ""
 
     @property
     def name(self) -> str:
@@ -90,6 +92,27 @@ class ArchivedConfig(NamedTuple):
         """
         return [name for name, value in self.details.items() if getattr(present, name, value) != value]
 
+    def is_outdated(self, namespace: str, versions: Sequence[ExportedVersion]) -> bool:
+        """Return whether the configuration that this was exported from has changed or been deleted since.
+
+        ``versions`` is the history of the destination, newest first. The result is false for a destination in
+        another namespace or registry, because none of its versions has the same time of creation.
+        """
+        origins = [format_origin(namespace, each.created_at, each.version) for each in versions]
+        is_same_config = self.origin.rpartition("/")[0] in {origin.rpartition("/")[0] for origin in origins}
+        return is_same_config and self.origin != origins[0]
+
+
+class ExportedVersion(Protocol):
+    @property
+    def created_at(self) -> float: ...
+    @property
+    def version(self) -> int: ...
+
+
+def format_origin(namespace: str, created_at: float, version: int | str) -> str:
+    return f"{namespace}/{created_at:.6f}/{version}"
+
 
 _METADATA_NAMES: Final = {
     "app": "appName",
@@ -98,6 +121,7 @@ _METADATA_NAMES: Final = {
     "description": "desc",
     "effect": "effect",
     "encrypted_data_key": "encryptedDataKey",
+    "origin": "exportedFrom",
     "group": "group",
     "schema": "schema",
     "type": "type",
@@ -105,10 +129,13 @@ _METADATA_NAMES: Final = {
 }
 """Maps attributes to metadata keys.
 
-Nacos does not define ``effect``, ``encryptedDataKey``, ``schema`` or ``use``, and ignores them on import.
+Nacos does not define ``effect``, ``encryptedDataKey``, ``exportedFrom``, ``schema`` or ``use``, and ignores
+them on import.
 """
 
-DETAIL_FIELDS: Final = tuple(field for field in _METADATA_NAMES if field not in {"group", "data_id"})
+DETAIL_FIELDS: Final = tuple(
+    field for field in _METADATA_NAMES if field not in {"group", "data_id", "origin"}
+)
 _REQUIRED_METADATA: Final = frozenset({"app", "data_id", "group", "type"})
 
 

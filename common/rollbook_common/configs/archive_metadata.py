@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _MAX_VALUE_LENGTH: Final = 256 * 1024
 _MAX_KEYS: Final = 32
 _EVENTS_PER_ITEM: Final = 30
-"""An item that has all ten known keys produces 22 events."""
+"""An item that has all eleven known keys produces 24 events."""
 _WHITESPACE_BUDGET: Final = 50_000_000_000
 """Limit on the file size multiplied by the longest run of whitespace, which is libyaml's worst-case cost."""
 

@@ -23,19 +23,23 @@ class _Edit(NamedTuple):
 def merge_texts(base: bytes, draft: bytes, published: bytes) -> bytes:
     """Return the merged text. Where the edits conflict, it contains both sides between markers.
 
-    Unlike in Git, edits of neighboring lines do not conflict, because those are usually separate settings.
+    As in Git, edits conflict if they touch. A line that is added next to a deleted block, for example, may
+    have belonged to that block.
     """
     # Append a newline, so that an unterminated last line is not joined to a line from the other side.
     base, draft, published = base + b"\n", draft + b"\n", published + b"\n"
     lines = io.BytesIO(base).readlines()
-    edits = sorted(_list_edits(base, draft, is_draft=True) + _list_edits(base, published, is_draft=False))
+    edits = sorted(
+        _widen(_list_edits(base, draft, is_draft=True), lines)
+        + _widen(_list_edits(base, published, is_draft=False), lines)
+    )
     merged, position = bytearray(), 0
     for group, end in _group_overlapping(edits):
         start = group[0].start
         merged += b"".join(lines[position:start])
         ours = _apply(lines, start, end, [edit for edit in group if edit.is_draft])
         theirs = _apply(lines, start, end, [edit for edit in group if not edit.is_draft])
-        if len(group) == 1 or ours == theirs:
+        if len({edit.is_draft for edit in group}) == 1 or ours == theirs:
             merged += ours if group[0].is_draft else theirs
         else:
             merged += b"%b\n%b=======\n%b%b\n" % (CONFLICT_START, ours, theirs, CONFLICT_END)
@@ -53,12 +57,32 @@ def _list_edits(base: bytes, changed: bytes, *, is_draft: bool) -> list[_Edit]:
     return edits
 
 
+def _widen(edits: list[_Edit], lines: list[bytes]) -> list[_Edit]:
+    """Extend each insertion or deletion over all the positions at which it could have been made.
+
+    If two list items end with the same lines, a diff cannot tell which copy of those lines was deleted.
+    """
+    widened: list[_Edit] = []
+    for number, edit in enumerate(edits):
+        start, end = edit.start, edit.end
+        block = io.BytesIO(edit.text).readlines() if start == end else [] if edit.text else lines[start:end]
+        first = widened[-1].end if widened else 0
+        last = edits[number + 1].start if number + 1 < len(edits) else len(lines)
+        while block and start > first and lines[start - 1] == block[(start - 1 - edit.start) % len(block)]:
+            start -= 1
+        while block and end < last and lines[end] == block[(end - edit.end) % len(block)]:
+            end += 1
+        text = b"".join([*lines[start : edit.start], edit.text, *lines[edit.end : end]])
+        widened.append(_Edit(start, end, text, edit.is_draft))
+    return widened
+
+
 def _group_overlapping(edits: list[_Edit]) -> list[tuple[list[_Edit], int]]:
-    """Group sorted edits that overlap or insert at the same place. Return each group with its end line."""
+    """Group sorted edits that overlap or touch. Return each group with its end line."""
     groups: list[tuple[list[_Edit], int]] = []
     for edit in edits:
         group, end = groups[-1] if groups else ([], -1)
-        if edit.start < end or (group and group[-1].start == edit.end):
+        if edit.start <= end:
             group.append(edit)
             groups[-1] = group, max(end, edit.end)
         else:

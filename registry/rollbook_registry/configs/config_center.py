@@ -20,6 +20,7 @@ from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.delivery_status import MAX_LISTED_PROBLEMS, Deliveries
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
+from rollbook_registry.configs.core.key_index import KeyIndexCache
 from rollbook_registry.configs.core.listener_reports import describe_listeners, list_client_configs
 from rollbook_registry.configs.core.pod_health import PodHealthTable
 from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, find_unreadable_configs
@@ -126,7 +127,8 @@ class ConfigCenter:
             metrics.register(
                 ConfigCollector(self.catalog, self.subscriptions, self.deliveries, self.writer.change_counts)
             )
-        self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = []
+        self.key_indexes = KeyIndexCache()
+        self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = [self.key_indexes.discard]
         self._readable_counts = ReadableCounts(self.catalog, self.access)
         self._record_service = record_service
         self._wide_bytes = 0

@@ -3,25 +3,30 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
-from rollbook.parsers.findings import ContentError
 from rollbook.patterns import compile_wildcards
 from rollbook_common.api.config_search import ConfigMatch, ConfigMatches
+from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
+from rollbook_common.configs.secret_masking import guess_format
 from rollbook_common.program.pacing import paced, run_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook_registry.configs.core.key_index import build_index
 from rollbook_registry.configs.core.line_search import SearchTerm
 from rollbook_registry.configs.core.search import make_name_pattern
-from rollbook_registry.configs.core.secret_masking import guess_format
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import MAX_SMALL_JOB_BYTES, RequestQueue, run_in_worker
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rollbook_common.api.config_search import MatchingLine
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.search import ConfigFilter
+
+T = TypeVar("T")
 
 MAX_LINES: Final = 5
 PAGE_SECONDS: Final = 3.0
@@ -47,10 +52,8 @@ class ContentSearch:
             deadline = time.monotonic() + PAGE_SECONDS
             async for cursor, is_named, config in paced(candidates):
                 is_encrypted = bool(config.record.encrypted_data_key)
-                try:
-                    lines = [] if is_encrypted else await self._find_lines(term, config)
-                except ContentError:
-                    lines = []
+                lines, is_complete = ([], True) if is_encrypted else await self._find_lines(term, config)
+                if not lines and not is_complete:
                     page.unparsed.append(str(config.key.config))
                 if lines or is_named:
                     if len(page.matches) == limit:
@@ -88,12 +91,24 @@ class ContentSearch:
                 candidates.append((cursor, is_named, config))
         return await run_paced(sort_in_steps(candidates, lambda candidate: candidate[0]))
 
-    async def _find_lines(self, term: SearchTerm, config: StoredConfig) -> list[MatchingLine]:
+    async def _find_lines(self, term: SearchTerm, config: StoredConfig) -> tuple[list[MatchingLine], bool]:
+        """Return the matching lines, and whether no syntax error can have hidden the key."""
+        content, cache = config.content, self._center.key_indexes
         config_type = guess_format(config.key.config, self._center.catalog.find_type(config))
-        if not term.may_match(config.content, config_type):
-            return []
-        # Parse small files on the event loop, in paced steps. A worker thread that parsed them back to back
-        # would hold the GIL, and the event loop would have to wait for it after every system call.
-        if len(config.content) <= MAX_SMALL_JOB_BYTES:
-            return term.find_lines(config.content, config_type, MAX_LINES + 1)
-        return await run_in_worker(term.find_lines, config.content, config_type, MAX_LINES + 1)
+        index = None
+        if term.needs_index(content, config_type):
+            if (index := cache.find(config, config_type)) is None:
+                index = await _run(content, lambda: build_index(content, config_type))
+                cache.add(config, config_type, index)
+        elif not term.occurs_in(content):
+            return [], True
+        lines, is_complete = await _run(
+            content, lambda: term.find_lines(content, config_type, index, MAX_LINES + 1)
+        )
+        return lines, is_complete or config_type not in KEYED_TYPES
+
+
+async def _run(content: bytes, job: Callable[[], T]) -> T:
+    # Process small files on the event loop, in paced steps. A worker thread that processed them back to back
+    # would hold the GIL, and the event loop would have to wait for it after every system call.
+    return job() if len(content) <= MAX_SMALL_JOB_BYTES else await run_in_worker(job)

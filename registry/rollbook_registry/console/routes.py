@@ -32,6 +32,7 @@ from rollbook_registry.console.configs.editor import ConfigEditor
 from rollbook_registry.console.configs.imports import ConfigImport
 from rollbook_registry.console.configs.pages import ConfigPages
 from rollbook_registry.console.configs.proposals import ProposalPages
+from rollbook_registry.console.configs.replace import ConfigReplacement
 from rollbook_registry.console.framework.action_form import ActionPages
 from rollbook_registry.console.framework.allowed_actions import Abilities
 from rollbook_registry.console.framework.api_calls import ApiCaller
@@ -98,6 +99,7 @@ class Console:
             *ConfigPages(context.configs, renderer, api).make_pages(),
             *ConfigEditor(context.configs, renderer, sessions, api).make_pages(),
             *ProposalPages(context.configs, renderer, sessions, api).make_pages(),
+            *ConfigReplacement(context.configs, renderer, sessions, api).make_pages(),
             *config_import.make_pages(),
             *ConfigSelection(context.configs, config_import).make_pages(actions),
             *ConfigActions(context.configs).make_pages(actions),

@@ -1,68 +1,77 @@
-"""Finds the lines of a configuration that contain a string or define a dotted key."""
+"""Finds the lines of a configuration that contain a string or define a key."""
 
 from __future__ import annotations
 
 import itertools
+import re
 from typing import TYPE_CHECKING, Final
 
-from rollbook.parsers.findings import ContentError, normalize_content
 from rollbook_common.api.config_search import MatchingLine
-from rollbook_common.configs.keys import KEYED_TYPES, iter_keys, relax_name
-from rollbook_registry.configs.core.secret_masking import find_secrets, mask_spans
+from rollbook_common.configs.keys.model import relax_name
+from rollbook_common.configs.secret_masking import find_secrets, mask_spans
+from rollbook_registry.configs.core.key_index import PARSERS, unpack_index
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from rollbook_registry.configs.core.secret_masking import Span
+    from rollbook_common.configs.secret_masking import Span
+    from rollbook_registry.configs.core.key_index import KeyIndex
 
 _CONTEXT_BYTES: Final = 80
-_PARSERS: Final = {name: name for name in KEYED_TYPES} | {"text": "yaml"}
-"""A data ID often has no extension, and then only the application knows that the content is YAML."""
+_PASTED_KEY: Final = re.compile(
+    r"""(?:@Value\()?["']?(?:\$\{(?P<placeholder>[^:}]+).*|(?:--|-D|\$|export )?(?P<name>[^\s=:"']+)["']?"""
+    r"(?P<value>\s*(?:=|:\s|:$).*)?)"
+)
+"""Matches a key on its own, as a placeholder, as a command-line option, or together with a value."""
+_COMPOUND_NAME: Final = re.compile(r"\w[._-]\w|[a-z][A-Z]")
+_VARIABLE_INDEX: Final = re.compile(r"_\d+(?=_|$)")
 
 
 class SearchTerm:
-    """A string to search for, ignoring the case of ASCII letters. If it contains a dot, it can be a key."""
+    """A string to search for, ignoring the case of ASCII letters. It can also be a key in any common form."""
 
     def __init__(self, text: str) -> None:
         self._text = text.encode().lower()
-        self._key = relax_name(text) if "." in text.strip(".") else ""
-        self._key_parts = {part.encode() for part in self._key.split(".")}
+        pasted = _PASTED_KEY.fullmatch(text.strip())
+        name = (pasted["placeholder"] or pasted["name"]).strip(".") if pasted else ""
+        if pasted and pasted["value"] and not _COMPOUND_NAME.search(name):
+            name = ""  # Someone who searches for "port: 80" does not want every port.
+        # In an environment variable, an underscore can stand for a dot, a hyphen, or a bracket.
+        self._is_variable = "_" in name and "." not in name
+        parts = _VARIABLE_INDEX.sub("", name).split("_") if self._is_variable else name.split(".")
+        self._key = relax_name(("" if self._is_variable else ".").join(parts))
+        self._key_parts = {relax_name(part).encode() for part in parts}
 
-    def may_match(self, content: bytes, config_type: str) -> bool:
-        """Rule out most content without parsing it."""
-        lowercase = content.lower()
-        return self._text in lowercase or self._may_define_key(lowercase, config_type)
-
-    def _may_define_key(self, lowercase: bytes, config_type: str) -> bool:
-        if not self._key or config_type not in _PARSERS:
+    def needs_index(self, content: bytes, config_type: str) -> bool:
+        """Return whether the content may define the key. This rules out most content without parsing it."""
+        if not self._key or config_type not in PARSERS:
             return False
+        lowercase = content.lower()
         relaxed = lowercase.translate(None, b"-_")
+        if len(self._key_parts) == 1:
+            # The search for the string finds a single word, unless the content spells it differently.
+            return relaxed.count(next(iter(self._key_parts))) > lowercase.count(self._text)
         return all(part in relaxed for part in self._key_parts)
 
-    def find_lines(self, content: bytes, config_type: str, limit: int) -> list[MatchingLine]:
-        """Return the first match in each of up to ``limit`` lines.
+    def occurs_in(self, content: bytes) -> bool:
+        return self._text in content.lower()
+
+    def find_lines(
+        self, content: bytes, config_type: str, packed_index: bytes | None, limit: int
+    ) -> tuple[list[MatchingLine], bool]:
+        """Return the first match in each of up to ``limit`` lines, and whether all keys could be searched.
 
         The real content is searched, so a secret can be found, but it is masked in the result.
-
-        Raises:
-            ContentError: nothing matches before a syntax error, which may hide the key.
         """
-        text = normalize_content(content.decode(), "text")
-        content = text.encode()
-        lowercase = content.lower()
+        content = content.removeprefix(b"\xef\xbb\xbf").replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+        index = unpack_index(packed_index) if packed_index is not None else None
         found: dict[int, Span] = {}
-        searches = [self._find_text(lowercase)]
-        if self._may_define_key(lowercase, config_type):
-            searches.append(self._find_key(text, config_type))
-        try:
-            for search in searches:
-                for start, end in itertools.islice(search, limit):
-                    found.setdefault(content.count(b"\n", 0, start) + 1, (start, end))
-        except ContentError:
-            if not found and config_type in KEYED_TYPES:
-                raise
-        secrets = list(find_secrets(content, config_type)) if found else []
-        return [_make_excerpt(content, line, found[line], secrets) for line in sorted(found)[:limit]]
+        for search in (self._find_text(content.lower()), self._find_key(content, index) if index else ()):
+            for start, end in itertools.islice(search, limit):
+                found.setdefault(content.count(b"\n", 0, start) + 1, (start, end))
+        secrets = index.secrets if index else list(find_secrets(content, config_type)) if found else []
+        lines = [_make_excerpt(content, line, found[line], secrets) for line in sorted(found)[:limit]]
+        return lines, index is None or index.is_complete
 
     def _find_text(self, lowercase: bytes) -> Iterator[Span]:
         position = 0
@@ -70,11 +79,18 @@ class SearchTerm:
             yield start, start + len(self._text)
             position = lowercase.find(b"\n", start) + 1 or len(lowercase)
 
-    def _find_key(self, text: str, config_type: str) -> Iterator[Span]:
-        for key in iter_keys(text, _PARSERS[config_type]):
+    def _find_key(self, content: bytes, index: KeyIndex) -> Iterator[Span]:
+        ignored = "." if self._is_variable else ""
+        names = index.names.split("\n")
+        searched = index.names.replace(".", "").split("\n") if ignored else names
+        for number in [number for number, name in enumerate(searched) if self._key in name]:
+            parent_length, start, end = index.places[3 * number : 3 * number + 3]
             # If a parent matches, it is reported instead of all the keys that it contains.
-            if self._key in relax_name(key.name) and self._key not in relax_name(key.parent):
-                yield len(text[: key.start].encode()), len(text[: key.end].encode())
+            if self._key not in names[number][:parent_length].replace(ignored, ""):
+                text = content.decode()
+                if text[start] in "\"'":
+                    start, end = start + 1, end - 1
+                yield len(text[:start].encode()), len(text[:end].encode())
 
 
 def _make_excerpt(content: bytes, line: int, match: Span, secrets: list[Span]) -> MatchingLine:

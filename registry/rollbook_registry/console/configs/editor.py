@@ -31,23 +31,25 @@ from rollbook.model.configs import (
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook.parsers.findings import Finding
 from rollbook.phrases import Phrase
+from rollbook_common.configs.secret_masking import MASK, guess_format
 from rollbook_common.configs.syntax import check_syntax
 from rollbook_common.configs.text_merge import CONFLICT_END, CONFLICT_START, merge_texts
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.configs.core.proposal_rules import make_no_proposal_error
 from rollbook_registry.configs.core.records import FORMAL, PROPOSAL, HistoryKey, VersionKey, check_gray_name
-from rollbook_registry.configs.core.secret_masking import MASK, guess_format
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.client_share import select_share
+from rollbook_registry.console.configs.key_comparison import draft_promotion
 from rollbook_registry.console.configs.pages import (
     CONFIG_PATH,
     ROWS_PER_PAGE,
     fetch_clients,
     find_write_refusal,
     get_config_key,
+    get_source_key,
 )
 from rollbook_registry.console.configs.recent_changes import make_variant_url, name_author
 from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
@@ -265,11 +267,14 @@ class ConfigEditor:
         )
 
     async def open_editor(self, request: PageRequest) -> web.Response:
-        """Open the editor with the current content, the pending proposal, or another namespace's content."""
+        """Open the editor with the current content, the pending proposal, or another namespace's content.
+
+        With the parameter ``compared``, only the selected differences are taken from the other namespace.
+        """
         key = await self._authorize(request, get_config_key(request))
         target = VersionKey(key, check_gray_name(request.get_text("to") or FORMAL, "to"))
         source = key
-        if request.get_text("from_namespace"):
+        if request.get_text("from_namespace") and not request.get_text("compared"):
             namespace = check_namespace(request.get_text("from_namespace"), "from_namespace")
             source = await self._authorize(request, key._replace(namespace=namespace))
         catalog = self._center.catalog
@@ -305,7 +310,35 @@ class ConfigEditor:
             "base": Draft(target, "", b"", {}, current, None).base,
             "original": f"{source.namespace} {shown.key.gray} {shown.record.version}" if shown else "",
         }
+        if request.get_text("compared"):
+            return await self._open_promotion(request, key, FormValues(values))
         return await self._render(request, key, FormValues(values))
+
+    async def _open_promotion(self, request: PageRequest, key: ConfigKey, values: FormValues) -> web.Response:
+        """Review a draft with the selected differences, or explain why they have to be made by hand."""
+        other = await self._authorize(request, get_source_key(request, key))
+        source, target = (self._center.catalog.find_version(VersionKey(each)) for each in (other, key))
+        if source is None or target is None:
+            raise Problem(
+                "not_found", Phrase("configuration %(key)s not found", key=key if source else other)
+            )
+        versions, numbers = request.get_text("compared"), set(request.http.query.getall("take", []))
+        if not numbers:
+            raise Problem(
+                "bad_value", Phrase("no differences were selected. Go back and select at least one")
+            )
+        async with self._reviews.take_turn():
+            try:
+                content = await draft_promotion(self._center, source, target, versions, numbers)
+                promoted = values.replace(text=make_form_text(content))
+                draft = await self._read_draft(request, key, promoted)
+            except Problem as problem:
+                if problem.code == "conflict":
+                    raise
+                return await self._render(request, key, values, problem)
+            return await self._render(
+                request, key, promoted, review=await self._review(request, draft, reveal=False)
+            )
 
     async def handle_draft(self, request: PageRequest) -> web.Response:
         """Preview a draft, or publish or propose it if it is identical to the one that was reviewed."""

@@ -24,6 +24,7 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook.phrases import Phrase
+from rollbook_common.configs.secret_masking import guess_format
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos.http.configs.zip_exports import pack_configs, warn_of_gray_releases
 from rollbook_registry.api.nacos.http.configs.zip_uploads import (
@@ -34,7 +35,6 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
 )
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.records import VersionKey
-from rollbook_registry.configs.core.secret_masking import guess_format
 from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.core.write_validation import MAX_WRITES, check_details
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
@@ -95,6 +95,7 @@ class ImportedConfig(NamedTuple):
         present: The stored version that it would replace.
         changed_details: The names of the fields that differ, other than the content.
         refusal: The reason why it cannot be published and will be skipped.
+        is_outdated: Whether publishing it would undo a change that was made after the export.
     """
 
     namespace: str
@@ -105,6 +106,7 @@ class ImportedConfig(NamedTuple):
     changed_details: Sequence[str] = ()
     lines: Sequence[DiffLine] = ()
     refusal: str | Phrase = ""
+    is_outdated: bool = False
 
     def __repr__(self) -> str:
         return f"ImportedConfig({self.key})"  # the content may contain secrets
@@ -294,7 +296,8 @@ class ConfigImport:
         self, request: PageRequest, namespace: str, archive: ConfigArchive
     ) -> list[ImportedConfig]:
         examined = await asyncio.to_thread(lambda: [_examine(archive, namespace, c) for c in archive.configs])
-        return [changed async for config in paced(examined) if (changed := self._compare(request, config))]
+        configs = [changed async for config in paced(examined) if (changed := self._compare(request, config))]
+        return sorted(configs, key=lambda config: not config.is_outdated)
 
     def _compare(self, request: PageRequest, config: ImportedConfig) -> ImportedConfig | None:
         """Compare an archived configuration with the stored version. Return ``None`` if they match."""
@@ -314,6 +317,10 @@ class ConfigImport:
                 return config._replace(refusal=Phrase("managed by %(name)s", name=present.record.source))
         if not access.can_access(request.viewer, key, WRITE):
             return config._replace(refusal=Phrase("no write permission"))
+        catalog = self._center.catalog
+        if config.archived.origin and (record := catalog.find_record(VersionKey(key))) is not None:
+            versions = [record, *catalog.history(VersionKey(key))]
+            return config._replace(is_outdated=config.archived.is_outdated(key.namespace, versions))
         return config
 
     async def _publish(
@@ -384,7 +391,8 @@ def _examine(archive: ConfigArchive, namespace: str, config: ArchivedConfig) -> 
 def _find_taken(configs: list[ImportedConfig], texts: dict[str, str]) -> list[ImportedConfig]:
     publishable = [config for config in configs if not config.refusal]
     taken = [config for config in publishable[:MAX_LISTED] if f"{TAKE_PREFIX}{config.name}" in texts]
-    return taken + publishable[MAX_LISTED:] if TAKE_UNLISTED in texts else taken
+    unlisted = [config for config in publishable[MAX_LISTED:] if not config.is_outdated]
+    return taken + unlisted if TAKE_UNLISTED in texts else taken
 
 
 def _make_preview(

@@ -1,55 +1,98 @@
-"""Finds the keys that only one of two configurations has."""
+"""Compares the keys of two stored configurations, and drafts the promotion of selected differences."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook.parsers.findings import ContentError
-from rollbook_common.configs.keys import KEYED_TYPES, list_settings
-from rollbook_registry.configs.core.secret_masking import MASK, guess_format, mask_secrets
+from rollbook.errors import Problem
+from rollbook.phrases import Phrase
+from rollbook_common.configs.keys.comparison import Comparison, ShownDifference, UnparsableError
+from rollbook_common.configs.keys.model import KeyedContent
+from rollbook_common.configs.keys.promotion import promote
+from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
+from rollbook_common.configs.secret_masking import guess_format
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
 
+    _Sides = list[tuple[bytes, str]]
+
+MAX_DIFFERENCES: Final = 500
+"""Maximum number of differences that a page lists. Their numbers must fit in the URL of the editor."""
+
 
 class KeyComparison(NamedTuple):
-    """The keys that only one side has.
+    """The first differences between two configurations, and their total number.
 
-    ``names`` contains the first few for each side, and ``counts`` contains the totals. ``error`` is set
-    instead if a side cannot be parsed.
+    Attributes:
+        versions: Identifies both versions, because differences are selected by their position in the list.
+        error: The reason why the keys cannot be compared, if any.
+        is_source_invalid: Whether the error is in the source, as opposed to the target.
     """
 
-    names: tuple[list[str], ...] = ()
-    counts: tuple[int, ...] = ()
+    rows: list[ShownDifference]
+    total: int
+    versions: str
     error: str = ""
+    is_source_invalid: bool = False
 
 
 async def compare_keys(
-    center: ConfigCenter, old: StoredConfig, new: StoredConfig, *, limit: int
+    center: ConfigCenter, source: StoredConfig, target: StoredConfig, *, limit: int, reveal: bool = False
 ) -> KeyComparison | None:
     """Return ``None`` if either side is encrypted or has a format without keys."""
-    sides = [
-        (each.content, guess_format(each.key.config, center.catalog.find_type(each))) for each in (old, new)
-    ]
-    is_encrypted = old.record.encrypted_data_key or new.record.encrypted_data_key
-    if is_encrypted or not KEYED_TYPES.issuperset(config_type for _, config_type in sides):
+    if (sides := _read_sides(center, source, target)) is None:
         return None
-    return await run_by_size(len(old.content) + len(new.content), _compare, sides, limit)
+    versions = _identify_versions(source, target)
+
+    def compare() -> KeyComparison:
+        try:
+            comparison = _parse(sides)
+        except UnparsableError as error:
+            return KeyComparison([], 0, versions, str(error), error.is_source)
+        rows = [comparison.show(pair, reveal=reveal) for pair in comparison.differences[:limit]]
+        return KeyComparison(rows, len(comparison.differences), versions)
+
+    return await run_by_size(len(source.content) + len(target.content), compare)
 
 
-def _compare(sides: list[tuple[bytes, str]], limit: int) -> KeyComparison:
-    try:
-        old, new = (list_settings(*side) for side in sides)
-    except ContentError as error:
-        return KeyComparison(error=str(error))
-    names, counts = [], []
-    for side, own, other in zip(sides, (old, new), (new, old), strict=True):
-        extra = [setting for relaxed, setting in own.items() if relaxed not in other]
-        # Part of a secret, such as a line of a pasted private key, can be parsed as a key. Show a name only
-        # if it is still visible after masking.
-        masked = mask_secrets(*side).decode() if extra else ""
-        names.append([name if written in masked else MASK.decode() for name, written in extra[:limit]])
-        counts.append(len(extra))
-    return KeyComparison(tuple(names), tuple(counts))
+async def draft_promotion(
+    center: ConfigCenter, source: StoredConfig, target: StoredConfig, versions: str, numbers: Collection[str]
+) -> bytes:
+    """Return the target's content with some of the differences from `compare_keys` carried over.
+
+    Raises:
+        Problem: 409 if a side has changed since the comparison, or 400 if the edit would not be safe.
+    """
+    sides = _read_sides(center, source, target)
+    if sides is None or versions != _identify_versions(source, target):
+        detail = Phrase("one of the configurations has changed since you compared them. Compare them again")
+        raise Problem("conflict", detail)
+
+    def edit() -> bytes:
+        try:
+            comparison = _parse(sides)
+        except UnparsableError as error:
+            raise Problem("bad_value", str(error)) from None
+        listed = enumerate(comparison.differences[:MAX_DIFFERENCES])
+        return promote(comparison, [pair for number, pair in listed if str(number) in numbers])
+
+    return await run_by_size(len(source.content) + len(target.content), edit)
+
+
+def _read_sides(center: ConfigCenter, *configs: StoredConfig) -> _Sides | None:
+    sides = [(c.content, guess_format(c.key.config, center.catalog.find_type(c))) for c in configs]
+    is_encrypted = any(config.record.encrypted_data_key for config in configs)
+    return sides if not is_encrypted and all(type_ in KEYED_TYPES for _, type_ in sides) else None
+
+
+def _parse(sides: _Sides) -> Comparison:
+    return Comparison(*(KeyedContent(*side) for side in sides))
+
+
+def _identify_versions(source: StoredConfig, target: StoredConfig) -> str:
+    return f"{source.record.version}-{target.record.version}"

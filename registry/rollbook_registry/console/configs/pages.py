@@ -15,6 +15,7 @@ from rollbook.model.identifiers import check_config_group, check_data_id, check_
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook.phrases import Phrase
 from rollbook_common.api.config_delivery import DELIVERED
+from rollbook_common.configs.secret_masking import guess_format
 from rollbook_common.program.pacing import paced, run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
@@ -29,10 +30,9 @@ from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.core.records import FORMAL, VersionKey, check_gray_name
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
-from rollbook_registry.configs.core.secret_masking import guess_format
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
-from rollbook_registry.console.configs.key_comparison import KeyComparison, compare_keys
+from rollbook_registry.console.configs.key_comparison import MAX_DIFFERENCES, KeyComparison, compare_keys
 from rollbook_registry.console.configs.recent_changes import name_author
 from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.page_types import Page
@@ -72,9 +72,8 @@ CONFIGS_PER_PAGE: Final = 40
 ROWS_PER_PAGE: Final = 100
 """The page size of a history or a comparison, either of which can have thousands of rows."""
 
-MAX_KEYS: Final = 500
-MAX_KEYS_PER_ROW: Final = 5
-"""Maximum number of one-sided keys to list in a diff, and in each row of a namespace comparison."""
+MAX_DIFFERENCES_PER_ROW: Final = 5
+"""Maximum number of keys to list for each configuration in a comparison of namespaces."""
 
 DELETED: Final = "deleted"
 GRAY: Final = "gray"
@@ -146,12 +145,16 @@ class ConfigView(NamedTuple):
 
 
 class DiffView(NamedTuple):
+    """The data for a diff. ``other`` is the configuration on the old side, which is often ``key`` itself."""
+
+    other: ConfigKey
     key: ConfigKey
     old: str
     new: str
     lines: list[DiffLine]
     query: dict[str, str]
-    missing: KeyComparison | None
+    keys: KeyComparison | None
+    can_promote: bool
 
 
 class NamespaceComparison(NamedTuple):
@@ -166,7 +169,7 @@ class NamespaceComparison(NamedTuple):
     equal: int
     pages: PageNumbers
     can_write: Callable[[ConfigKey], bool]
-    missing: dict[ConfigKey, KeyComparison | None]
+    keys: dict[ConfigKey, KeyComparison | None]
 
     def list_sections(self) -> Iterator[tuple[str, list[ConfigKey]]]:
         """Yield the title and the rows of each section that appears on the current page."""
@@ -348,19 +351,19 @@ class ConfigPages:
         key = get_config_key(request)
         names = ("from", "to", "from_namespace", "from_group", "from_data_id")
         query = {name: text for name in names if (text := request.get_text(name))}
-        other = key._replace(
-            namespace=check_namespace(query.get("from_namespace", key.namespace), "from_namespace"),
-            group=check_config_group(query.get("from_group", key.group), "from_group"),
-            data_id=check_data_id(query.get("from_data_id", key.data_id), "from_data_id"),
-        )
+        other = get_source_key(request, key)
         await self._authorize_reader(request, key)
         await self._center.authorize_reader(request.viewer, other)
         async with self._diffs.take_turn():
             old, new = await self._versions.find_sides(other, query.get("from", ""), key, query.get("to", ""))
             lines = await compare_versions(self._center, request, old, new)
-            missing = await compare_keys(self._center, old, new, limit=MAX_KEYS) if other != key else None
+            keys, reveal = None, reveals_secrets(request)
+            if other != key:
+                keys = await compare_keys(self._center, old, new, limit=MAX_DIFFERENCES, reveal=reveal)
             sides = _name_side(old, other != key), _name_side(new, other != key)
-            view = DiffView(key, *sides, lines, query, missing)
+            are_current = "from" not in query and "to" not in query
+            can_promote = are_current and _can_change(self._center, request, key, PROPOSE)
+            view = DiffView(other, key, *sides, lines, query, keys, can_promote)
             return await self._renderer.render_large_page(
                 "config_diff.html", view, diff=lines, viewer=request.viewer, path=request.http.path
             )
@@ -400,12 +403,14 @@ class ConfigPages:
             different=await run_paced(sort_in_steps(list(different))),
             equal=len(after) - len(only_new) - len(different),
             pages=paginate(total, page=request.get_page_number(), size=ROWS_PER_PAGE),
-            can_write=partial(_can_change, self._center, request),
-            missing={},
+            can_write=partial(_can_change, self._center, request, access=PROPOSE),
+            keys={},
         )
         async with self._diffs.take_turn():
             for key in view.different[view.pages.slice()]:
-                view.missing[key] = await compare_keys(self._center, *different[key], limit=MAX_KEYS_PER_ROW)
+                view.keys[key] = await compare_keys(
+                    self._center, *different[key], limit=MAX_DIFFERENCES_PER_ROW
+                )
         return self._render(request, "config_compare.html", view)
 
     async def _authorize_reader(self, request: PageRequest, key: ConfigKey) -> None:
@@ -434,6 +439,15 @@ def get_config_key(request: PageRequest) -> ConfigKey:
     return make_config_key(path["data_id"], namespace=path["namespace"], group=path["group"])
 
 
+def get_source_key(request: PageRequest, key: ConfigKey) -> ConfigKey:
+    """Return the configuration that the ``from_`` parameters name. Each defaults to its part of ``key``."""
+    return ConfigKey(
+        check_namespace(request.get_text("from_namespace") or key.namespace, "from_namespace"),
+        check_config_group(request.get_text("from_group") or key.group, "from_group"),
+        check_data_id(request.get_text("from_data_id") or key.data_id, "from_data_id"),
+    )
+
+
 async def fetch_clients(api: ApiCaller, request: PageRequest, key: ConfigKey, *, size: int) -> dict[str, Any]:
     """Return the API's report on a configuration's clients, which lists at most ``size`` of them."""
     call = make_config_call("config_clients", key, query={"size": str(size)})
@@ -453,9 +467,9 @@ def find_write_refusal(center: ConfigCenter, request: PageRequest, key: ConfigKe
     return None
 
 
-def _can_change(center: ConfigCenter, request: PageRequest, key: ConfigKey) -> bool:
+def _can_change(center: ConfigCenter, request: PageRequest, key: ConfigKey, access: str = WRITE) -> bool:
     is_managed = any(record.source for _, record in center.catalog.list_records(key))
-    return not is_managed and center.access.can_access(request.viewer, key, WRITE)
+    return not is_managed and center.access.can_access(request.viewer, key, access)
 
 
 def reveals_secrets(request: PageRequest) -> bool:
@@ -500,7 +514,7 @@ def _name_side(config: StoredConfig, with_key: bool) -> str:  # noqa: FBT001
 async def find_selected(center: ConfigCenter, request: PageRequest) -> list[StoredConfig]:
     """Return the configurations named by the ``config`` parameters (``NAMESPACE/GROUP/DATAID``)."""
     center.check_enabled()
-    keys = [_parse_key(name) for name in dict.fromkeys(request.http.query.getall("config", []))]
+    keys = [parse_config_name(name) for name in dict.fromkeys(request.http.query.getall("config", []))]
     # Wait only once, so that all configurations come from the same state of the catalog.
     await center.confirm_current()
     found = []
@@ -515,7 +529,7 @@ async def find_selected(center: ConfigCenter, request: PageRequest) -> list[Stor
     return found
 
 
-def _parse_key(name: str) -> ConfigKey:
+def parse_config_name(name: str) -> ConfigKey:
     namespace, _, rest = name.partition("/")
     group, _, data_id = rest.partition("/")
     return make_config_key(data_id, namespace=namespace, group=group)

@@ -158,7 +158,10 @@ let leaving = false;
 let downloading = false;
 document.addEventListener("submit", (event) => {
   downloading = "download" in (event.submitter?.dataset ?? {});
+  // The first search for a key has to parse the configurations, which can take seconds.
+  if (event.target.matches(".search")) showConnection(messages.searching, true);
 });
+window.addEventListener("pageshow", (event) => event.persisted && showConnection(""));
 window.addEventListener("beforeunload", () => {
   if (downloading) return;
   leaving = true;

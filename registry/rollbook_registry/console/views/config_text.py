@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from markupsafe import Markup, escape
 
+from rollbook_common.configs.secret_masking import find_secrets, mask_secrets, mask_spans
 from rollbook_common.configs.text_diff import make_unified_diff, match_lines, unify_line_ends
-from rollbook_registry.configs.core.secret_masking import find_secrets, mask_secrets, mask_spans
 from rollbook_registry.console.text.highlighting import highlight_lines
 from rollbook_registry.console.text.line_changes import Span, count_equal, find_changes, mark_spans
 from rollbook_registry.console.text.translation import format_quantity, gettext

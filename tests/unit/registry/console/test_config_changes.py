@@ -11,8 +11,8 @@ import pytest
 from tests.support.console.html_client import visitor
 
 from rollbook.model.configs import make_config_key
+from rollbook_common.configs.secret_masking import MASK
 from rollbook_registry.configs.core.records import Annotation, ConfigRecord
-from rollbook_registry.configs.core.secret_masking import MASK
 from rollbook_registry.configs.parse_and_diff_queue import run_in_worker
 
 pytestmark = pytest.mark.slow

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from rollbook_registry.configs.core import secret_masking as masking
-from rollbook_registry.configs.core.secret_masking import MASK, mask_secrets
+from rollbook_common.configs import secret_masking as masking
+from rollbook_common.configs.secret_masking import MASK, mask_secrets
 from rollbook_registry.console.text import highlighting
 from rollbook_registry.console.text.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
 from rollbook_registry.console.views import config_text

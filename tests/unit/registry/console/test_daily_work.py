@@ -43,11 +43,11 @@ async def test_overlapping_edits_cannot_be_published_until_they_are_resolved(reg
     assert find_version(registry).content == b"a: 4\r\nb: 1\r\nc: 1\r\n"
 
 
-@pytest.mark.parametrize("content", ["a: 1\nb: 1\n", "a: 1\nb: 2\n"])
+@pytest.mark.parametrize("content", ["a: 1\n\nb: 1\n", "a: 1\n\nb: 2\n"])
 async def test_a_change_after_the_review_is_merged_with_its_metadata(registry, ann, content):
-    await put(registry, "a: 1\nb: 1\n", "app.yaml?description=old&app=shop")
+    await put(registry, "a: 1\n\nb: 1\n", "app.yaml?description=old&app=shop")
     await ann.open(f"{APP}/edit")
-    await ann.submit(text="a: 2\nb: 1\n", tags="mine", step="review")
+    await ann.submit(text="a: 2\n\nb: 1\n", tags="mine", step="review")
     await put(registry, content, "app.yaml?description=theirs")
     await ann.submit(step="publish")
     assert ann.status == 409
@@ -59,12 +59,12 @@ async def test_a_change_after_the_review_is_merged_with_its_metadata(registry, a
 
 
 async def test_a_gray_release_is_merged_too(registry, ann):
-    await put(registry, "a: 1\nb: 1\n", "app.yaml/gray/tag_blue")
+    await put(registry, "a: 1\n\nb: 1\n", "app.yaml/gray/tag_blue")
     await ann.open(f"{APP}/edit?to=tag_blue")
-    await put(registry, "a: 1\nb: 2\n", "app.yaml/gray/tag_blue")
-    await ann.submit(text="a: 2\nb: 1\n", step="review")
+    await put(registry, "a: 1\n\nb: 2\n", "app.yaml/gray/tag_blue")
+    await ann.submit(text="a: 2\n\nb: 1\n", step="review")
     await ann.submit(step="publish")
-    assert find_version(registry, "tag_blue").content == b"a: 2\nb: 2\n"
+    assert find_version(registry, "tag_blue").content == b"a: 2\n\nb: 2\n"
 
 
 async def test_undoing_a_deletion_is_not_the_default(registry, ann):
@@ -182,7 +182,6 @@ async def test_keys_are_compared_without_revealing_a_secret(registry, ann):
     await put(registry, "a: [", "app.yaml?namespace=test")
     await put(registry, "a: 1", "app.yaml")
     page = await ann.open("/console/configs/compare?from=test&to=public")
-    assert "Keys only in public: <code>b</code>" in page
-    assert "Keys only in test: <code>pem</code>" in page
+    assert re.findall(r'"Key"><code>(.*?)</code>', page) == ["a", "pem", "••••••", "b"]
     assert "MIIEow" not in page
-    assert "The keys cannot be compared: line 1" in page
+    assert "Only the lines are compared, because the content in test cannot be parsed: line 1" in page

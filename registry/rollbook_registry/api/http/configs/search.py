@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
 
-MATCHES_PER_PAGE: Final = 200
+MATCHES_PER_PAGE: Final = 1000
+"""Pages are large, because each of them has to list and sort all configurations."""
 MAX_TEXT_LENGTH: Final = 500
 
 
@@ -65,8 +66,9 @@ class ConfigSearchApi:
     async def search_configs(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Search the data IDs, content and keys of configurations.
 
-        The search covers the regular versions and gray releases that the caller can read. A dotted key also
-        matches nested keys in YAML and JSON, and ignores hyphens, underscores and list indexes.
+        The search covers the regular versions and gray releases that the caller can read. A key also
+        matches nested keys in YAML and JSON, and ignores hyphens, underscores and list indexes. It can be
+        written as an environment variable, as a placeholder, or together with a value.
         """
         self._center.check_enabled()
         identity = await request.authenticate()

@@ -189,12 +189,13 @@ async def _iter_chunks(export: Export) -> AsyncIterator[bytes]:
 
 
 def _encode(export: Export, output: BinaryIO) -> Iterator[None]:
-    from rollbook_common.configs.archive import ArchivedConfig, ArchiveWriter  # noqa: PLC0415  # rarely needed
+    from rollbook_common.configs.archive import ArchivedConfig, ArchiveWriter, format_origin  # noqa: PLC0415  # rarely needed
 
     with ArchiveWriter(output, old_format=export.old_format, comment="\n".join(export.warnings)) as writer:
         for config in export.configs:
             key, details = config.key.config, msgspec.structs.asdict(get_details(config.record))
-            writer.add(ArchivedConfig(key.group, key.data_id, **details), config.content)
+            origin = format_origin(key.namespace, config.record.created_at, config.record.version)
+            writer.add(ArchivedConfig(key.group, key.data_id, **details, origin=origin), config.content)
             yield
 
 

@@ -1,0 +1,222 @@
+"""The ``rollbook config promote`` and ``rollbook config set`` commands, which change individual keys."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from rollbook.errors import Problem
+from rollbook.model.configs import make_config_key
+from rollbook_cli.configs.changed_lines import print_changed_lines
+from rollbook_cli.configs.content import (
+    PresentText,
+    check_text,
+    data_id_argument,
+    fetch_formal_text,
+    note_option,
+    note_query,
+    publish_text,
+    read_string_argument,
+    warn_of_syntax_error,
+)
+from rollbook_cli.configs.kept_clients import warn_of_kept_clients
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.namespace_titles import describe_namespace, resolve_namespace
+from rollbook_cli.subcommand_base import api_command
+from rollbook_common.configs.keys.comparison import ADDED, REMOVED, REORDERED, Comparison, UnparsableError
+from rollbook_common.configs.keys.model import DEFAULT_PROFILE, KeyedContent
+from rollbook_common.configs.keys.promotion import find_differences, promote, set_value
+from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
+from rollbook_common.configs.secret_masking import guess_format
+from rollbook_common.program.terminal_output import make_visible
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook_cli.connection.api_client import ApiClient
+
+profile_option = click.option(
+    "--profile",
+    default=DEFAULT_PROFILE,
+    help="Spring profile whose document contains the key. Defaults to the documents without a profile.",
+)
+dry_run_option = click.option("--dry-run", is_flag=True, help="Show the changes without publishing them.")
+print_option = click.option(
+    "--print",
+    "prints",
+    is_flag=True,
+    help="Print the new content, including secrets, instead of publishing it. You can pipe it to "
+    "`rollbook config propose`, `gray start` or `rollout`.",
+)
+
+
+@api_command("promote")
+@data_id_argument
+@click.argument("keys", metavar="KEY...", nargs=-1)
+@click.option("--from-namespace", default="", help="Rollbook namespace to take the values from.")
+@click.option("--from-data-id", default="", help="Configuration to take the values from. Defaults to DATAID.")
+@profile_option
+@dry_run_option
+@print_option
+@note_option
+async def promote_keys(
+    api: ApiClient,
+    data_id: str,
+    keys: tuple[str, ...],
+    *,
+    from_namespace: str,
+    from_data_id: str,
+    profile: str,
+    dry_run: bool,
+    prints: bool,
+    note: str | None,
+) -> None:
+    """Copy selected keys from another environment.
+
+    Makes each KEY, and everything below it, the same as in the source. A key that the source lacks is
+    removed. The rest of the content is unchanged, including its comments and layout.
+
+    Name a list item by its id or name, as in 'routes[id=orders].uri', or by its index. To list the keys that
+    differ, omit KEY.
+    """
+    if not (from_namespace or from_data_id):
+        raise click.UsageError("name the source with --from-namespace or --from-data-id")
+    namespaces = (
+        await resolve_namespace(api, from_namespace) or api.scope["namespace"],
+        api.scope["namespace"],
+    )
+    names = [f"{ns}/{name}" for ns, name in zip(namespaces, (from_data_id or data_id, data_id), strict=True)]
+    _, source = await fetch_keyed_content(api, from_data_id or data_id, namespaces[0])
+    present, target = await fetch_keyed_content(api, data_id, namespaces[1])
+    comparison = compare_contents(source, target, names)
+    if not keys:
+        for line in describe_differences(comparison, names if from_data_id else list(namespaces)):
+            click.echo(line)
+        raise click.UsageError("name at least one KEY to promote")
+    chosen = []
+    for key in keys:
+        found = find_differences(comparison, key, profile)
+        if not found and not profile:
+            # Reporting "no changes" would be misleading if the key differs in a profile's document.
+            others = (name for root in comparison.roots for name in root.profiles)
+            if other := next((name for name in others if find_differences(comparison, key, name)), None):
+                raise click.ClickException(f"{key} differs only in a Spring profile; add --profile {other}")
+        if found is None:
+            raise click.ClickException(f"neither {names[0]} nor {names[1]} has the key {key}")
+        chosen += found
+    try:
+        content = promote(comparison, chosen)
+    except Problem as problem:
+        raise click.ClickException(f"{problem.detail}. Use `rollbook config edit` instead") from None
+    await _publish(api, data_id, present, target.type, content, dry_run=dry_run, prints=prints, note=note)
+
+
+@api_command("set")
+@data_id_argument
+@click.argument("key")
+@click.argument("value")
+@profile_option
+@dry_run_option
+@print_option
+@note_option
+async def set_key(
+    api: ApiClient,
+    data_id: str,
+    key: str,
+    value: str,
+    *,
+    profile: str,
+    dry_run: bool,
+    prints: bool,
+    note: str | None,
+) -> None:
+    """Set one key of a YAML, JSON or properties configuration.
+
+    Creates KEY if it does not exist, and quotes or escapes VALUE as the format requires. The rest of the
+    content is unchanged, including its comments and layout.
+
+    To keep a secret out of your shell history, pass '-' as VALUE and write it to standard input.
+    """
+    if not key or "=" in key.rpartition("]")[2]:
+        raise click.UsageError("KEY must be a name such as spring.redis.host, followed by a space and VALUE")
+    present, target = await fetch_keyed_content(api, data_id, api.scope["namespace"])
+    try:
+        content = set_value(target, key, read_string_argument(value, "VALUE"), profile)
+    except UnparsableError as error:
+        raise click.ClickException(f"cannot read the keys of {data_id}: {error}") from None
+    except Problem as problem:
+        raise click.ClickException(f"{problem.detail}. Use `rollbook config edit` instead") from None
+    await _publish(api, data_id, present, target.type, content, dry_run=dry_run, prints=prints, note=note)
+
+
+async def fetch_keyed_content(
+    api: ApiClient, data_id: str, namespace: str
+) -> tuple[PresentText, KeyedContent]:
+    key = make_config_key(data_id, namespace=namespace, group=api.scope["group"])
+    present = await fetch_formal_text(api, data_id, namespace=namespace)
+    config_type = guess_format(key, present.type or "text")
+    if not present.text:
+        raise click.ClickException(f"configuration {key} does not exist")
+    if present.encrypted_data_key:
+        raise click.ClickException(f"cannot read the keys of {key}, because a client has encrypted it")
+    if config_type not in KEYED_TYPES:
+        raise click.ClickException(
+            f"cannot read the keys of {key}: its type is {config_type}, not yaml, json or properties"
+        )
+    return present, KeyedContent(present.text, config_type)
+
+
+def compare_contents(source: KeyedContent, target: KeyedContent, names: list[str]) -> Comparison:
+    try:
+        return Comparison(source, target)
+    except UnparsableError as error:
+        raise click.ClickException(f"cannot read the keys of {names[not error.is_source]}: {error}") from None
+
+
+def describe_differences(comparison: Comparison, names: list[str]) -> Iterator[str]:
+    """Yield a line for each difference. ``names`` are the names of the source and the target."""
+    for row in map(comparison.show, comparison.differences):
+        key = f"{row.name} (profile {row.profiles})" if row.profiles else row.name
+        if row.change in {ADDED, REMOVED}:
+            line = f"Key only in {names[row.change == REMOVED]}: {key}"
+        elif row.change == REORDERED:
+            line = f"Order of items differs: {key}"
+        else:
+            line = f"Value differs: {key} is {row.source} in {names[0]} and {row.target} in {names[1]}"
+        yield make_visible(line)
+
+
+async def _publish(
+    api: ApiClient,
+    data_id: str,
+    present: PresentText,
+    config_type: str,
+    content: bytes,
+    *,
+    dry_run: bool,
+    prints: bool,
+    note: str | None,
+) -> None:
+    check_text(content, "the new content")
+    warn_of_syntax_error(data_id, content, config_type)
+    if prints:
+        sys.stdout.buffer.write(content)
+        return
+    print_changed_lines(present.text, content, config_type)
+    namespace = await describe_namespace(api)
+    if content == present.text:
+        click.echo(f"{data_id} in namespace {namespace} is already up to date")
+    elif dry_run:
+        click.echo(f"{data_id} in namespace {namespace} was not changed (dry run)")
+    else:
+        try:
+            with note_query(note) as query:
+                published = await publish_text(api, data_id, content, expected_md5=present.md5, details=query)
+        except RefusedError as error:
+            if error.code != "precondition_failed":
+                raise
+            raise click.ClickException(f"someone else has just changed {data_id}; try again") from None
+        click.echo(f"{data_id} published to namespace {namespace} (version {published.version})")
+        await warn_of_kept_clients(api, data_id)

@@ -1,0 +1,306 @@
+"""Carries selected differences over to the target, or sets one key, without changing anything else.
+
+Each change is made twice: to the target's tree of keys, which is simple, and to its text, which is not. The
+edited text is then parsed, and it is accepted only if its values equal those of the edited tree. This catches
+all edits with side effects, such as a change to a YAML anchor that other keys share.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import Problem
+from rollbook.parsers.findings import ContentError
+from rollbook.phrases import Phrase
+from rollbook_common.configs.keys.comparison import ADDED, CHANGED, REMOVED, Comparison, Pair, label_items
+from rollbook_common.configs.keys.model import (
+    DEFAULT_PROFILE,
+    OLD_PROFILE_KEY,
+    PROFILE_KEY,
+    Key,
+    KeyedContent,
+    format_name,
+    relax_name,
+    split_name,
+)
+from rollbook_common.configs.keys.syntax_tree import LIST, MAPPING, SCALAR, Node
+from rollbook_common.configs.keys.text_edits import Edits, TextEditor, format_key, quote
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from rollbook_common.configs.keys.model import Path
+
+_JSON_LITERAL: Final = re.compile(r"true|false|null|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
+_PROPERTY_ESCAPES: Final = str.maketrans({"\\": r"\\", "\n": r"\n", "\r": r"\r", "\t": r"\t", "\f": r"\f"})
+
+
+def promote(comparison: Comparison, chosen: Sequence[Pair]) -> bytes:
+    """Return the target's content with the chosen differences resolved. This uses up the comparison.
+
+    Raises:
+        Problem: 400 ``bad_value`` if the content cannot be edited safely.
+    """
+    if comparison.source.type != comparison.target.type:
+        raise _make_unsafe_error(Phrase("the two configurations have different formats"))
+    selected = set(chosen)
+    in_order = [difference for difference in comparison.differences if difference in selected]
+    return _Promotion(comparison.source, comparison.target, comparison.roots).apply(in_order)
+
+
+def find_differences(comparison: Comparison, name: str, profile: str) -> list[Pair] | None:
+    """Return the differences at or below a key, or ``None`` if neither side has that key."""
+    root = next((root for root in comparison.roots if profile in root.profiles), None)
+    if root is None:
+        return None
+    source, target = (_find_key(side, name) for side in (root.source, root.target))
+    if source is None and target is None:
+        return None
+
+    def is_named(pair: Pair) -> bool:
+        if pair.source is not None:
+            return pair.source is source
+        # An index can denote an item of each list. It selects the target's item only if that has no label.
+        return pair.target is target and (source is None or not pair.label)
+
+    return [pair for pair in comparison.differences if any(map(is_named, pair.list_ancestry()))]
+
+
+def _find_key(key: Key | None, name: str) -> Key | None:
+    if key is not None and name in key.children:
+        return key.children[name]  # In JSON, a dot can be part of a key.
+    for part in split_name(name):
+        key = _find_child(key, part) if key is not None else None
+    return key
+
+
+def _find_child(key: Key, part: str | int) -> Key | None:
+    labels = label_items(key.list_items())
+    return key.find_child(part) or next((item for item, label in labels.items() if label == part), None)
+
+
+def set_value(target: KeyedContent, name: str, value: str, profile: str = DEFAULT_PROFILE) -> bytes:
+    """Return the content with one key set to a value. The key is created if it does not exist.
+
+    Raises:
+        UnparsableError: the content cannot be parsed.
+        Problem: 400 ``bad_value`` if the key cannot be set safely.
+    """
+    roots = Comparison(target, target).roots
+    if not any(profile in root.profiles for root in roots):
+        roots.append(Pair(Key(), Key(), (profile,)))
+    pair = next(root for root in roots if profile in root.profiles)
+    is_literal = pair.target is not None and name in pair.target.children
+    parts: Sequence[str | int] = [name] if is_literal else split_name(name)
+    # Describe the value as a difference from a source that consists of this one key.
+    for part in parts:
+        existing = _find_child(pair.target, part) if pair.target is not None else None
+        if existing is None and (isinstance(part, int) or re.match(r"\[\w+=", part)):
+            raise Problem("bad_value", f"{pair.name or 'the content'} has no list item {format_name([part])}")
+        pair = pair.make_child(Key(part, None if existing else Node(MAPPING, 0, 0)), existing)
+    if pair.target is not None and pair.target.collection is not None:
+        raise Problem(
+            "bad_value", f"{name} is a {pair.target.collection.kind}; name one of its values instead"
+        )
+    old = pair.target.scalar if pair.target is not None else None
+    source = _write_entry(target, name, value, old)
+    pair.source, pair.change = Key(pair.part, source.documents[0].children[0]), CHANGED if old else ADDED
+    return _Promotion(source, target, roots).apply([pair])
+
+
+def _write_entry(target: KeyedContent, name: str, value: str, old: Node | None) -> KeyedContent:
+    """Return content that defines one value, with the quotes and type of the value that it replaces."""
+    if target.type == "properties":
+        escaped_name = re.sub(r"[=: #!]", r"\\\g<0>", name.translate(_PROPERTY_ESCAPES))
+        entry = f"{escaped_name}=" + re.sub(r"\A ", r"\\ ", value.translate(_PROPERTY_ESCAPES))
+    elif target.type == "json":
+        is_literal = _JSON_LITERAL.fullmatch(value) and (old is None or old.is_typed)
+        entry = f'{{"_": {value if is_literal else quote(value)}}}'
+    else:
+        old_quote = target.text[old.start : old.end][:1] if old is not None else ""
+        written = {"'": "'" + value.replace("'", "''") + "'", '"': quote(value)}.get(old_quote, value)
+        content = KeyedContent(f"_: {written}".encode(), "yaml")
+        node = content.documents[0].children[0] if not content.error else None
+        is_exact = node is not None and node.kind == SCALAR and node.value == value and not node.is_typed
+        entry = f"_: {written if is_exact and value else quote(value)}"
+    return KeyedContent(entry.encode(), target.type)
+
+
+class _Promotion:
+    def __init__(self, source: KeyedContent, target: KeyedContent, roots: list[Pair]) -> None:
+        self._source, self._target, self._roots = source, target, roots
+        self._edits = Edits()
+        self._documents: dict[Pair, Node] = {}
+        """The document that receives the new top-level keys of each root."""
+
+    def apply(self, chosen: Sequence[Pair]) -> bytes:
+        if any(pair.change not in {ADDED, REMOVED, CHANGED} for pair in chosen):
+            raise _make_unsafe_error(Phrase("the order of a list cannot be promoted"))
+        for pair in chosen:
+            self._plan_edit(pair)
+        _change_trees(chosen, keeps_nodes=self._target.type == "properties")
+        editor = TextEditor(self._source.text, self._target, self._edits)
+        if self._target.type == "properties":
+            trees = {document: root.target or Key() for root, document in self._documents.items()}
+            edited = editor.edit_properties(
+                trees, {n for root in self._target.documents for n in root.children}
+            )
+        else:
+            edited = editor.edit_tree()
+        self._verify(KeyedContent(edited, self._target.type))
+        return edited
+
+    def _plan_edit(self, pair: Pair) -> None:
+        edits, ancestry = self._edits, pair.list_ancestry()
+        document = self._find_document(ancestry[0])
+        source, target = pair.source or Key(), pair.target or Key()
+        if pair.change == CHANGED and source.node is not None and target.node is not None:
+            # An alias is changed at its anchor, which is correct if all keys that share it were chosen.
+            edits.replaced[target.node if pair.is_whole else target.node.resolved] = source.node
+        elif pair.change == REMOVED:
+            edits.removed.update(node for _, node in _list_definitions(pair, target))
+            for step in ancestry:
+                if step.source is None and step.target is not None and step.target.node is not None:
+                    edits.prunable.add(step.target.node)
+        elif self._target.type != "properties":
+            self._plan_addition(ancestry, document)
+
+    def _plan_addition(self, ancestry: list[Pair], document: Node) -> None:
+        # The entry goes into the innermost collection that the target already has.
+        container, steps = document, ancestry[1:]
+        for number, step in enumerate(ancestry[1:-1], 2):
+            if step.target is not None and step.target.collection is not None:
+                container, steps = step.target.collection, ancestry[number:]
+        pair, entries = steps[-1], self._edits.added.setdefault(container, {})
+        definitions = _list_definitions(pair, pair.source or Key())
+        if container.kind == LIST:
+            entries[pair.position, str(pair.part)] = definitions[0][1]
+            return
+        # Missing parents are nested or dotted as they are in the source.
+        position, path = len(container.children), list[str | int]()
+        for step in steps[:-1]:
+            path.append(step.part)
+            if (
+                step.source is not None
+                and step.source.collection is not None
+                and not step.source.list_items()
+            ):
+                nested = entries.setdefault((position, self._format_key(path)), {})
+                entries, path = nested if isinstance(nested, dict) else {}, []
+        for below, node in definitions:
+            entries[position, self._format_key([*path, pair.part, *below])] = node
+
+    def _format_key(self, path: Iterable[str | int]) -> str:
+        return (quote if self._target.type == "json" else format_key)(format_name(path))
+
+    def _find_document(self, root: Pair) -> Node:
+        """Return the last document of a profile, or plan to append one."""
+        if root in self._documents:
+            return self._documents[root]
+        target = self._target
+        if existing := target.profiles.get(root.profiles[0]):
+            # An empty document, as after a final "---", is used only if there is no other.
+            return self._documents.setdefault(root, max(reversed(existing), key=lambda d: bool(d.children)))
+        end = len(target.text) + (not target.text.endswith("\n") and bool(target.text))
+        document, profiles = Node(MAPPING, end, end), ",".join(root.profiles)
+        key = OLD_PROFILE_KEY if self._source.uses_old_profile_key else PROFILE_KEY
+        heading = (
+            f"---\n{key}: {format_key(profiles)}\n" if target.type == "yaml" else f"#---\n{key}={profiles}\n"
+        )
+        if profiles == DEFAULT_PROFILE and target.documents:
+            # A document at the end would override the documents of the profiles.
+            raise _make_unsafe_error(Phrase("the target has no document that applies to all profiles"))
+        self._edits.new_documents[document] = heading if profiles != DEFAULT_PROFILE else ""
+        return self._documents.setdefault(root, document)
+
+    def _verify(self, edited: KeyedContent) -> None:
+        try:
+            is_valid = not edited.error and edited.profiles.keys() <= {
+                profile for root in self._roots for profile in root.profiles
+            }
+            trees = [edited.build_profile_tree(root.profiles[0]) for root in self._roots]
+        except ContentError:
+            is_valid = False
+        if not is_valid:
+            raise _make_unsafe_error(Phrase("the result would not be valid, for example because of an alias"))
+        for root, tree in zip(self._roots, trees, strict=True):
+            intended, actual = _count_values(root.target or Key()), _count_values(tree)
+            for path, *_ in itertools.chain(actual - intended, intended - actual):
+                raise _make_unsafe_error(
+                    Phrase(
+                        "the edit would leave %(key)s with an unintended value, for example because it "
+                        "shares a YAML anchor or a document with another key, or is defined twice",
+                        key=_describe_key(path, (root.target or Key(), tree), root.profiles),
+                    )
+                )
+
+
+def _list_definitions(pair: Pair, key: Key) -> list[tuple[Path, Node]]:
+    """Return the nodes that make up one side of a difference."""
+    return list(itertools.islice(key.iter_definitions(), None if pair.is_whole else 1))
+
+
+def _change_trees(chosen: Sequence[Pair], *, keeps_nodes: bool) -> None:
+    """Make the target's trees what the edited text must turn out to be."""
+    new_items: dict[Key, dict[int, list[Key]]] = {}
+    removed_items: set[Key] = set()
+    for pair in chosen:
+        source = pair.source or Key()
+        parent = _make_target(pair.parent) if pair.parent is not None else Key()
+        if isinstance(pair.part, int) and pair.is_whole and pair.change != CHANGED:
+            additions = new_items.setdefault(parent, {}).setdefault(pair.position, [])
+            if pair.target is None:
+                additions.append(source)
+            else:
+                removed_items.add(pair.target)
+            continue
+        target = _make_target(pair)
+        if pair.change == CHANGED and keeps_nodes and target.node and source.node:
+            target.node.value = source.node.value
+        else:
+            target.node = source.node if pair.is_whole or source.scalar else None
+        if pair.is_whole:
+            target.children = source.children
+    for parent, additions_by_position in new_items.items():
+        old_items, items = parent.list_items(), []
+        for position, item in enumerate(old_items):
+            items += additions_by_position.get(position, []) + [item] * (item not in removed_items)
+            del parent.children[item.part]
+        parent.children.update(enumerate(items + additions_by_position.get(len(old_items), [])))
+
+
+def _make_target(pair: Pair) -> Key:
+    """Return the target's key of a pair, and create it if necessary."""
+    if pair.target is None:
+        pair.target = Key(pair.part)
+        if pair.parent is not None:
+            _make_target(pair.parent).children[pair.part] = pair.target
+    return pair.target
+
+
+def _count_values(tree: Key) -> Counter[tuple[tuple[str | int, ...], str, bool]]:
+    return Counter(
+        (tuple(relax_name(p) if isinstance(p, str) else p for p in path), node.value, node.is_typed)
+        for path, key in tree.iter_values()
+        if (node := key.scalar) is not None
+    )
+
+
+def _describe_key(path: Sequence[str | int], trees: Iterable[Key], profiles: Sequence[str]) -> str:
+    """Return the name of a key as it is written, given its relaxed path."""
+    names = []
+    for key in trees:
+        parts = []
+        for part in path:
+            key = key.find_child(part) or Key(part)  # noqa: PLW2901
+            parts.append(key.part)
+        names.append(format_name(parts))
+    name = next((name for name in names if name != format_name(path)), names[0])[:200]
+    return f"{name} ({', '.join(profiles)})" if profiles[0] != DEFAULT_PROFILE else name
+
+
+def _make_unsafe_error(reason: Phrase) -> Problem:
+    return Problem("bad_value", Phrase("the content cannot be edited safely: %(reason)s", reason=reason))

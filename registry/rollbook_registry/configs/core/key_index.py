@@ -1,0 +1,100 @@
+"""Remembers where the keys and secrets of each configuration are, so that searches parse it only once."""
+
+from __future__ import annotations
+
+import zlib
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from rollbook.parsers.findings import ContentError
+from rollbook_common.configs.keys.model import KeyedContent, extend_name, relax_name
+from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
+from rollbook_common.configs.secret_masking import find_secrets
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook_common.configs.keys.model import Key
+    from rollbook_registry.configs.core.catalog import StoredConfig
+
+MAX_CACHE_BYTES: Final = 16 * 1024 * 1024
+_ENTRY_OVERHEAD: Final = 500
+
+PARSERS: Final = {name: name for name in KEYED_TYPES} | {"text": "yaml"}
+"""A data ID often has no extension, and then only the application knows that the content is YAML."""
+
+
+class KeyIndex(msgspec.Struct, array_like=True, gc=False):
+    """The keys of a configuration, as far as it can be parsed.
+
+    Attributes:
+        names: The relaxed name of each key, with a line feed after it.
+        places: Three numbers for each key: the length of the part of its name that belongs to the enclosing
+            collection, and the start and end of the rest in the normalized text.
+        secrets: The spans of the secrets, in bytes of the normalized text.
+    """
+
+    names: str
+    places: list[int]
+    secrets: list[tuple[int, int]]
+    is_complete: bool
+
+
+_DECODER: Final = msgspec.msgpack.Decoder(KeyIndex)
+
+
+def build_index(content: bytes, config_type: str) -> bytes:
+    """Return the compressed index of content whose type is in `PARSERS`."""
+    parsed = KeyedContent(content, PARSERS[config_type])
+    names, places, is_complete = [], [], not parsed.error
+    try:
+        for document in parsed.documents:
+            for name, *place in _iter_keys(parsed.build_tree([document]), "", 0):
+                names.append(name + "\n")
+                places += place
+    except ContentError:
+        is_complete = False
+    secrets = list(find_secrets(parsed.text.encode(), config_type))
+    index = KeyIndex("".join(names).encode(errors="replace").decode(), places, secrets, is_complete)
+    return zlib.compress(msgspec.msgpack.encode(index))
+
+
+def _iter_keys(key: Key, name: str, parent_length: int) -> Iterator[tuple[str, int, int, int]]:
+    if key.node is not None and key.node.key:
+        yield name, parent_length, key.node.key_start, key.node.key_end
+    if key.collection is not None:
+        parent_length = len(name)
+    for part, child in key.children.items():
+        below = name if isinstance(part, int) else extend_name(name, relax_name(part).replace("\n", " "))
+        yield from _iter_keys(child, below, parent_length)
+
+
+def unpack_index(packed: bytes) -> KeyIndex:
+    return _DECODER.decode(zlib.decompress(packed))
+
+
+class KeyIndexCache:
+    """Holds compressed indexes up to `MAX_CACHE_BYTES`, until their configurations change.
+
+    A full cache accepts no further indexes. Every search reads the configurations in the same order, so
+    evicting the least recently used index would always remove the one that is needed next.
+    """
+
+    def __init__(self) -> None:
+        self._indexes: dict[ConfigKey, dict[tuple[str, str], bytes]] = {}
+        self.size = 0
+
+    def find(self, config: StoredConfig, config_type: str) -> bytes | None:
+        return self._indexes.get(config.key.config, {}).get((config.record.md5, config_type))
+
+    def add(self, config: StoredConfig, config_type: str, packed: bytes) -> None:
+        size = len(packed) + _ENTRY_OVERHEAD
+        if self.size + size <= MAX_CACHE_BYTES and self.find(config, config_type) is None:
+            self._indexes.setdefault(config.key.config, {})[config.record.md5, config_type] = packed
+            self.size += size
+
+    def discard(self, keys: Iterable[ConfigKey]) -> None:
+        for key in keys:
+            self.size -= sum(len(packed) + _ENTRY_OVERHEAD for packed in self._indexes.pop(key, {}).values())

@@ -1,0 +1,171 @@
+"""Replaces a string in many configurations, after a preview of every changed line."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aiohttp import web
+
+from rollbook.errors import Problem, missing_value
+from rollbook.phrases import Phrase
+from rollbook_common.configs.secret_masking import guess_format
+from rollbook_common.configs.text_replacement import Replacement
+from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.configs.core.search import ConfigFilter
+from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
+from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
+from rollbook_registry.console.configs.bulk_changes import (
+    MAX_CHANGES,
+    MAX_PREVIEW_CHARACTERS,
+    Outcome,
+    PlannedChange,
+    apply_selected,
+    explain_refusal,
+)
+from rollbook_registry.console.configs.pages import CONFIGS_PATH
+from rollbook_registry.console.framework.action_form import compute_version
+from rollbook_registry.console.framework.api_calls import make_config_call
+from rollbook_registry.console.framework.forms import FormValues, read_form
+from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
+from rollbook_registry.console.views.config_text import compare_texts
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.records import ConfigRecord
+    from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
+    from rollbook_registry.console.framework.page_types import PageRequest
+    from rollbook_registry.console.framework.rendering import Renderer
+    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
+
+REPLACE_PATH: Final = "/console/replace-configs"
+
+
+class ReplaceView(NamedTuple):
+    """The data for the page.
+
+    Attributes:
+        changes: The preview, or ``None`` if the form has not been submitted yet.
+        unlisted: The number of further configurations that contain the string.
+        gray: The gray releases that contain the string. They are not changed.
+        digest: Identifies the strings that the preview is based on.
+    """
+
+    values: FormValues
+    form_token: str
+    problem: Problem | None = None
+    outcomes: Sequence[Outcome] = ()
+    changes: list[PlannedChange] | None = None
+    unlisted: int = 0
+    gray: Sequence[VersionKey] = ()
+    digest: str = ""
+    max_note_length: int = MAX_NOTE_LENGTH
+
+
+class ConfigReplacement:
+    def __init__(
+        self, center: ConfigCenter, renderer: Renderer, sessions: BrowserSessions, api: ApiCaller
+    ) -> None:
+        self._center = center
+        self._renderer = renderer
+        self._sessions = sessions
+        self._api = api
+        self._queue = RequestQueue("replacements")
+
+    def make_pages(self) -> list[Page]:
+        return [Page("GET", REPLACE_PATH, self.show_form), Page("POST", REPLACE_PATH, self.handle_form)]
+
+    async def show_form(self, request: PageRequest) -> web.Response:
+        self._center.check_enabled()
+        values = FormValues({"old": request.get_text("old"), "namespace": request.namespace})
+        return await self._render(request, ReplaceView(values, self._sessions.make_form_token(request.http)))
+
+    async def handle_form(self, request: PageRequest) -> web.Response:
+        self._center.check_enabled()
+        values = await read_form(request.http)
+        self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
+        self._center.access.check_reads_any(request.viewer)
+        replacement = Replacement(values.get_raw("old"), values.get_raw("new"))
+        view = ReplaceView(values, self._sessions.make_form_token(request.http))
+        digest = compute_version([*replacement, values.get_text("namespace")])
+        async with self._queue.take_turn():
+            try:
+                if not replacement.old or replacement.old == replacement.new:
+                    raise missing_value("old", Phrase("a string that differs from its replacement"))
+                # If a string was edited after the preview, the new preview is shown instead.
+                if values.get_text("step") == "publish" and values.get_text("reviewed") == digest:
+                    make_call = partial(self._make_call, replacement, check_note(values.get_text("note")))
+                    outcomes = await apply_selected(self._center, self._api, request, values, make_call)
+                    view = view._replace(outcomes=outcomes)
+            except Problem as problem:
+                view = view._replace(problem=problem)
+            # After publishing, the preview shows what still contains the string.
+            if replacement.old and replacement.old != replacement.new:
+                view = await self._add_preview(request, view._replace(digest=digest), replacement)
+            return await self._render(request, view)
+
+    async def _make_call(
+        self, replacement: Replacement, note: str, key: ConfigKey, record: ConfigRecord
+    ) -> ApiCall:
+        config = self._center.catalog.find_version(VersionKey(key))
+        call = make_config_call("publish_config", key, query={"note": note} if note else {})
+        content = replacement.apply(config.content if config is not None else b"")
+        return call._replace(text=content, if_match=f'"{record.md5}"')
+
+    async def _add_preview(
+        self, request: PageRequest, view: ReplaceView, replacement: Replacement
+    ) -> ReplaceView:
+        wanted = ConfigFilter(view.values.get_text("namespace") or None, text=replacement.old.encode())
+        published = {outcome.key for outcome in view.outcomes if not outcome.failure}
+        found = await self._center.search_configs(wanted, request.viewer)
+        found = [c for c in found if not c.record.encrypted_data_key and c.key.config not in published]
+        # Configurations that cannot be changed come last, so that they cannot crowd out the others.
+        refusals = {c.key: explain_refusal(self._center, request, c.key.config) for c in found[:2000]}
+        changes, size = [], 0
+        for config in sorted(found, key=lambda c: bool(refusals.get(c.key, True)))[:MAX_CHANGES]:
+            if size > MAX_PREVIEW_CHARACTERS:
+                break
+            change = PlannedChange(config.key.config, config.record.version, refusal=refusals.get(config.key))
+            if not change.refusal:
+                reveal = view.values.has_flag("reveal")
+                change = await run_by_size(
+                    len(config.content), _preview, change, config, replacement, reveal=reveal
+                )
+            changes.append(change)
+            size += sum(len(line.text) for line in change.lines)
+        gray = await search_gray_releases(self._center, wanted, request.viewer)
+        keys = [config.key for config in gray[:MAX_CHANGES]]
+        return view._replace(changes=changes, unlisted=len(found) - len(changes), gray=keys)
+
+    async def _render(self, request: PageRequest, view: ReplaceView) -> web.Response:
+        return await self._renderer.render_large_page(
+            "config_replace.html",
+            view,
+            diff=[line for change in view.changes or () for line in change.lines],
+            viewer=request.viewer,
+            path=CONFIGS_PATH,
+            status=view.problem.status if view.problem is not None else web.HTTPOk.status_code,
+        )
+
+
+def _preview(
+    change: PlannedChange, config: StoredConfig, replacement: Replacement, *, reveal: bool
+) -> PlannedChange:
+    config_type = guess_format(change.key, config.record.type)
+    try:
+        content = replacement.apply(config.content)
+    except Problem as problem:
+        return change._replace(refusal=problem.detail_phrase)
+    lines = compare_texts(config.content, content, config_type, reveal=reveal)
+    if lines and lines[-1].tone == "range":
+        return change._replace(refusal=Phrase("too many lines would change; use rollbook config replace"))
+    return change._replace(
+        lines=[line for line in lines if line.tone in {"added", "removed"}],
+        warning=replacement.find_warning(config.content, content, config_type),
+    )
