@@ -152,6 +152,17 @@ def _replace_file(path: Path, parts: Iterable[bytes]) -> None:
         file.writelines(parts)
 
 
+def read_export_origins(path: Path) -> dict[str, str]:
+    """If a path is a group or a file inside an export, return the origin of each exported configuration."""
+    from rollbook_common.configs.archive_metadata import parse_metadata  # noqa: PLC0415  # loads PyYAML
+
+    group = path.resolve() if path.is_dir() else path.resolve().parent
+    with contextlib.suppress(OSError, ValueError):
+        items = parse_metadata((group.parent / METADATA_FILE).read_bytes(), MAX_WATCHED_FILES)
+        return {f"{item.get('group')}/{item.get('dataId')}": item.get("exportedFrom", "") for item in items}
+    return {}
+
+
 def list_config_files(directory: Path) -> dict[Path, str]:
     """Map each file in a directory tree to its relative name, with accented letters in composed form.
 

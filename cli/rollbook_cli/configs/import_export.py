@@ -35,12 +35,12 @@ from rollbook_cli.configs.content import (
     warn_of_syntax_error,
     write_config,
 )
-from rollbook_cli.configs.directories import DirectoryWriter, iter_directory_files
+from rollbook_cli.configs.directories import DirectoryWriter, iter_directory_files, read_export_origins
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.connection.namespace_titles import describe_namespace, format_namespace
-from rollbook_cli.output.formats import no_headers_option
+from rollbook_cli.output.formats import format_time, no_headers_option
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.api.responses import Namespaces
 from rollbook_common.configs.archive import (
@@ -232,7 +232,9 @@ async def import_configs(
             _warn(f"skipping {name}: {reason}")
         planned = await _plan_imports(api, readable, skip_existing=skip_existing)
         if if_changed != "overwrite" and not skip_existing:
-            planned = await _exclude_outdated(api, planned, skips=if_changed == "skip")
+            planned = await _exclude_outdated(
+                api, planned, read_export_origins(source), skips=if_changed == "skip"
+            )
         if planned:
             _print_plan(planned, len(readable), verbose=verbose)
         namespaces = {} if isinstance(archive, ConfigArchive) else await _plan_namespaces(api, archive)
@@ -350,26 +352,31 @@ async def _plan_imports(
 
 
 async def _exclude_outdated(
-    api: ApiClient, planned: list[_PlannedImport], *, skips: bool
+    api: ApiClient, planned: list[_PlannedImport], origins: dict[str, str], *, skips: bool
 ) -> list[_PlannedImport]:
     """Stop, or return the remaining imports, if some would undo a change that was made after the export."""
     current, outdated = [], []
     for item in track_progress(planned, "Checking for later changes"):
         key = _locate(api, item.config)
-        versions = (
-            await _fetch_history(api, key) if item.config.origin.startswith(f"{key.namespace}/") else []
-        )
-        if item.config.is_outdated(key.namespace, versions):
+        config = item.config._replace(origin=item.config.origin or origins.get(item.config.name, ""))
+        versions = await _fetch_history(api, key) if config.origin.startswith(f"{key.namespace}/") else []
+        if config.is_outdated(key.namespace, versions):
             newest = versions[0]
-            author = f" by {newest.changed_by}" if newest.changed_by else ""
+            facts = [
+                f"version {newest.version}",
+                f"{format_time(newest.changed_at)} UTC",
+                newest.changed_by,
+                newest.note,
+            ]
             verb = "changed" if newest.md5 else "deleted"
-            outdated.append(
-                f"{item.config.name} was {verb}{author} after the export (version {newest.version})"
-            )
+            outdated.append(f"{config.name} was {verb} after the export ({', '.join(filter(None, facts))})")
         else:
             current.append(item)
     if outdated and not skips:
-        advice = "nothing was published; export again, or pass --if-changed skip or --if-changed overwrite"
+        advice = (
+            "nothing was published. An earlier import of this export also counts as a change. Export again, "
+            "or pass --if-changed skip or --if-changed overwrite"
+        )
         raise click.ClickException("\n".join([*outdated, advice]))
     for reason in outdated:
         _warn(f"{reason}, so it is skipped")

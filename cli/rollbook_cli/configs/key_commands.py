@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook_cli.connection.api_client import ApiClient
+    from rollbook_common.configs.keys.comparison import Pair
 
 profile_option = click.option(
     "--profile",
@@ -78,8 +79,8 @@ async def promote_keys(
     Makes each KEY, and everything below it, the same as in the source. A key that the source lacks is
     removed. The rest of the content is unchanged, including its comments and layout.
 
-    Name a list item by its id or name, as in 'routes[id=orders].uri', or by its index. To list the keys that
-    differ, omit KEY.
+    Name a list item by its id or name, as in 'routes[id=orders].uri', or by its index. Without KEY, the
+    command lists the differences, and exits with 1 if there are any.
     """
     if not (from_namespace or from_data_id):
         raise click.UsageError("name the source with --from-namespace or --from-data-id")
@@ -94,23 +95,27 @@ async def promote_keys(
     if not keys:
         for line in describe_differences(comparison, names if from_data_id else list(namespaces)):
             click.echo(line)
-        raise click.UsageError("name at least one KEY to promote")
-    chosen = []
-    for key in keys:
-        found = find_differences(comparison, key, profile)
-        if not found and not profile:
-            # Reporting "no changes" would be misleading if the key differs in a profile's document.
-            others = (name for root in comparison.roots for name in root.profiles)
-            if other := next((name for name in others if find_differences(comparison, key, name)), None):
-                raise click.ClickException(f"{key} differs only in a Spring profile; add --profile {other}")
-        if found is None:
-            raise click.ClickException(f"neither {names[0]} nor {names[1]} has the key {key}")
-        chosen += found
+        if comparison.differences:
+            raise click.ClickException("nothing was published; name the keys to promote")
+        click.echo("All keys have the same values.")
+        return
     try:
-        content = promote(comparison, chosen)
+        content = promote(comparison, [p for key in keys for p in _choose(comparison, key, profile, names)])
     except Problem as problem:
-        raise click.ClickException(f"{problem.detail}. Use `rollbook config edit` instead") from None
+        raise click.ClickException(f"{problem.detail}. You can also use `rollbook config edit`") from None
     await _publish(api, data_id, present, target.type, content, dry_run=dry_run, prints=prints, note=note)
+
+
+def _choose(comparison: Comparison, key: str, profile: str, names: list[str]) -> list[Pair]:
+    found = find_differences(comparison, key, profile)
+    # Reporting "no changes" would be misleading if the key differs in a profile's document.
+    for root in comparison.roots if not found and not profile else ():
+        if find_differences(comparison, key, root.profiles[0]):
+            options = " or ".join(f"--profile {name}" for name in root.profiles)
+            raise click.ClickException(f"{key} differs only in a Spring profile; add {options}")
+    if found is None:
+        raise click.ClickException(f"neither {names[0]} nor {names[1]} has the key {key}")
+    return found
 
 
 @api_command("set")
@@ -147,7 +152,12 @@ async def set_key(
     except UnparsableError as error:
         raise click.ClickException(f"cannot read the keys of {data_id}: {error}") from None
     except Problem as problem:
-        raise click.ClickException(f"{problem.detail}. Use `rollbook config edit` instead") from None
+        raise click.ClickException(f"{problem.detail}. You can also use `rollbook config edit`") from None
+    for pair in Comparison(
+        KeyedContent(content, target.type), KeyedContent(present.text, target.type)
+    ).differences:
+        if pair.change == ADDED:
+            click.echo(f"Note: {pair.name} is a new key", err=True)
     await _publish(api, data_id, present, target.type, content, dry_run=dry_run, prints=prints, note=note)
 
 
@@ -180,12 +190,12 @@ def describe_differences(comparison: Comparison, names: list[str]) -> Iterator[s
     for row in map(comparison.show, comparison.differences):
         key = f"{row.name} (profile {row.profiles})" if row.profiles else row.name
         if row.change in {ADDED, REMOVED}:
-            line = f"Key only in {names[row.change == REMOVED]}: {key}"
+            line = f"Key only in {names[row.change == REMOVED]}: {key} is {row.source or row.target}"
         elif row.change == REORDERED:
             line = f"Order of items differs: {key}"
         else:
             line = f"Value differs: {key} is {row.source} in {names[0]} and {row.target} in {names[1]}"
-        yield make_visible(line)
+        yield make_visible("; ".join(part.strip() for part in line.splitlines()))
 
 
 async def _publish(

@@ -74,7 +74,9 @@ async def replace_in_configs(
         filters["group"] = api.scope["group"]
     changes: dict[str, Callable[[], Awaitable[object]]] = {}
     is_unsafe = False
-    for name, key in (await _find_configs(api, filters, patterns)).items():
+    found = await _find_configs(api, filters, patterns)
+    _check_patterns(patterns, found)
+    for name, key in found.items():
         present = await fetch_formal_text(api, key.data_id, namespace=key.namespace, group=key.group)
         if present.encrypted_data_key or replacement.old.encode() not in present.text:
             continue
@@ -110,6 +112,15 @@ async def _find_configs(
         for key in keys
         if any(matches(key.data_id) for matches in matchers)
     }
+
+
+def _check_patterns(patterns: tuple[str, ...], found: dict[str, ConfigKey]) -> None:
+    """Reject a mistyped name, which would leave the old string in the configuration that was meant."""
+    for pattern in patterns:
+        if not any(compile_wildcards(pattern)(key.data_id) for key in found.values()):
+            raise click.ClickException(
+                f"nothing was published, because no configuration named {pattern} contains OLD"
+            )
 
 
 def _preview(name: str, replacement: Replacement, old: bytes, config_type: str) -> tuple[bytes, bool]:

@@ -41,7 +41,13 @@ class Replacement(NamedTuple):
             comparison = Comparison(KeyedContent(after, config_type), KeyedContent(before, config_type))
             for pair in comparison.differences:
                 new, old = (key.scalar if key else None for key in (pair.source, pair.target))
-                if old is None or self.old not in old.value or pair.source is None:
+                if old is None or self.old not in old.value:
+                    continue
+                if pair.source is None:
+                    if self.old in str(pair.part):
+                        return Phrase(
+                            "the name of the key %(key)s would change too", key=comparison.show(pair).name
+                        )
                     continue
                 intended = old.value.replace(self.old, self.new)
                 if new is None or new.value != intended or (new.is_typed and not old.is_typed):

@@ -14,7 +14,7 @@ from rollbook_common.configs.secret_masking import MASK
 from rollbook_common.configs.text_diff import match_lines
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterator
+    from collections.abc import Callable, Hashable, Iterator
 
 ADDED: Final = "added"
 """Only the source has the value, so promoting the difference adds it to the target."""
@@ -179,7 +179,7 @@ class Comparison:
         # An item is identified by its label, or otherwise by its entire content.
         numbers: dict[Hashable, int] = {}
         old, new = (
-            [numbers.setdefault(labels[item] or self._summarize(item), len(numbers)) for item in items]
+            [numbers.setdefault(labels[item] or self.summarize(item), len(numbers)) for item in items]
             for items in (sources, targets)
         )
         # A diff finds the items that are in the same order, even if some of them are repeated.
@@ -190,14 +190,14 @@ class Comparison:
             moved.setdefault(new[index], []).append(index)
         unmatched = [index for index in range(len(old)) if index not in matches]
         matches |= {index: moved[old[index]].pop() for index in unmatched if moved.get(old[index])}
-        # In lists of equal length, mappings without a label correspond by position.
+        # An item that has changed is recognized by how it starts, or else by its position.
+        matches |= _match_remaining(sources, targets, matches, lambda item: labels[item] or _find_start(item))
         if len(sources) == len(targets):
-            for index in set(range(len(sources))) - matches.keys() - set(matches.values()):
-                if all(item.children and not labels[item] for item in (sources[index], targets[index])):
-                    matches[index] = index
+            matches |= _match_remaining(sources, targets, matches, lambda item: labels[item] or item.part)
         return matches
 
-    def _summarize(self, item: Key) -> Hashable:
+    def summarize(self, item: Key) -> Hashable:
+        """Return a value that is equal for keys whose content is equal."""
         return frozenset(
             (tuple(self._relax(str(part)) for part in path), self._read_value(key))
             for path, key in item.iter_values()
@@ -224,6 +224,25 @@ def label_items(*lists: list[Key]) -> dict[Key, str]:
     return {
         item: "" if any(count[label] > 1 for count in counts) else label for item, label in labels.items()
     }
+
+
+def _match_remaining(
+    sources: list[Key], targets: list[Key], matches: dict[int, int], identify: Callable[[Key], Hashable]
+) -> dict[int, int]:
+    """Match the items that have no counterpart yet, if exactly one on each side has the same identity."""
+    groups: dict[Hashable, tuple[list[int], list[int]]] = {}
+    for side, (items, taken) in enumerate(((sources, set(matches)), (targets, set(matches.values())))):
+        for index, item in enumerate(items):
+            if index not in taken:
+                groups.setdefault(identify(item), ([], []))[side].append(index)
+    return {old[0]: new[0] for old, new in groups.values() if len(old) == len(new) == 1}
+
+
+def _find_start(item: Key) -> Hashable:
+    """Return the first key and value of a mapping, or the ``Path`` of a string such as ``Path=/orders``."""
+    path, first = next(item.iter_values(), ((), item))
+    value = first.scalar.value if first.scalar is not None else ""
+    return path, value if path else value.partition("=")[0]
 
 
 def _find_label(item: Key) -> tuple[str, Key | None]:

@@ -52,11 +52,15 @@ def promote(comparison: Comparison, chosen: Sequence[Pair]) -> bytes:
 
 
 def find_differences(comparison: Comparison, name: str, profile: str) -> list[Pair] | None:
-    """Return the differences at or below a key, or ``None`` if neither side has that key."""
+    """Return the differences at or below a key, or ``None`` if neither side has that key.
+
+    Raises:
+        Problem: 400 ``bad_value`` if the key differs, but only as part of another difference.
+    """
     root = next((root for root in comparison.roots if profile in root.profiles), None)
     if root is None:
         return None
-    source, target = (_find_key(side, name) for side in (root.source, root.target))
+    source, target = (_find_key(side, _resolve_name(side, name)) for side in (root.source, root.target))
     if source is None and target is None:
         return None
 
@@ -66,7 +70,30 @@ def find_differences(comparison: Comparison, name: str, profile: str) -> list[Pa
         # An index can denote an item of each list. It selects the target's item only if that has no label.
         return pair.target is target and (source is None or not pair.label)
 
-    return [pair for pair in comparison.differences if any(map(is_named, pair.list_ancestry()))]
+    # The logger ``com.shop`` is a value of its own, which does not include ``com.shop.dao``.
+    is_value = all(key is None or key.scalar is not None for key in (source, target))
+    found = [
+        pair
+        for pair in comparison.differences
+        if any(map(is_named, [pair] if is_value else pair.list_ancestry()))
+    ]
+    if not found and comparison.summarize(source or Key()) != comparison.summarize(target or Key()):
+        raise Problem(
+            "bad_value",
+            f"{name} belongs to a list item that only one side has, or that has another index on each side; "
+            "list the differences, and name the key as it is listed",
+        )
+    return found
+
+
+def _resolve_name(root: Key | None, name: str) -> str:
+    """Return the dotted name for a placeholder, or for the environment variable of an existing key."""
+    if placeholder := re.fullmatch(r"\$\{([^:}]+).*", name):
+        return placeholder[1]
+    if root is None or "_" not in name or "." in name or root.find_child(name) is not None:
+        return name
+    paths = (path for path, _ in root.iter_values())
+    return next((format_name(p) for p in paths if relax_name("".join(map(str, p))) == relax_name(name)), name)
 
 
 def _find_key(key: Key | None, name: str) -> Key | None:
@@ -93,6 +120,7 @@ def set_value(target: KeyedContent, name: str, value: str, profile: str = DEFAUL
     if not any(profile in root.profiles for root in roots):
         roots.append(Pair(Key(), Key(), (profile,)))
     pair = next(root for root in roots if profile in root.profiles)
+    name = _resolve_name(pair.target, name)
     is_literal = pair.target is not None and name in pair.target.children
     parts: Sequence[str | int] = [name] if is_literal else split_name(name)
     # Describe the value as a difference from a source that consists of this one key.

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 _GAP: Final = re.compile(r"(?:\s++|#.*+)*+")
 _BEFORE_DASH: Final = re.compile(r"(?:\s++|#.*+|[&!]\S*+)*+")
+_EXPONENT: Final = re.compile(r"[+-]?[\d.]+[eE][+-]?\d+")
 _MAY_BE_CONVERTED: Final = re.compile(r"[\d+.~-].{0,100}|null|true|false|yes|no|on|off", re.IGNORECASE)
 """Rules out most strings, because PyYAML's own conversion is slow."""
 
@@ -87,6 +88,8 @@ def _make_node(text: str, event: Any, parent: Node) -> Node:
 
 
 def _is_converted(text: str, event: Any) -> bool:
+    if _EXPONENT.fullmatch(event.value):
+        return True  # Unlike PyYAML, Spring reads 1e3 as a number.
     value = convert_scalar(text, event)
     return value is None or (isinstance(value, (int, float)) and str(value).lower() != event.value)
 

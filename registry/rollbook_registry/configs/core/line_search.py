@@ -23,6 +23,7 @@ _PASTED_KEY: Final = re.compile(
     r"(?P<value>\s*(?:=|:\s|:$).*)?)"
 )
 """Matches a key on its own, as a placeholder, as a command-line option, or together with a value."""
+_ITEM_LABEL: Final = re.compile(r"\[(?:id|name)=[^\]]*\]")
 _COMPOUND_NAME: Final = re.compile(r"\w[._-]\w|[a-z][A-Z]")
 _VARIABLE_INDEX: Final = re.compile(r"_\d+(?=_|$)")
 
@@ -32,7 +33,7 @@ class SearchTerm:
 
     def __init__(self, text: str) -> None:
         self._text = text.encode().lower()
-        pasted = _PASTED_KEY.fullmatch(text.strip())
+        pasted = _PASTED_KEY.fullmatch(_ITEM_LABEL.sub("", text.strip()))
         name = (pasted["placeholder"] or pasted["name"]).strip(".") if pasted else ""
         if pasted and pasted["value"] and not _COMPOUND_NAME.search(name):
             name = ""  # Someone who searches for "port: 80" does not want every port.

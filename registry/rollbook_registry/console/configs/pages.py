@@ -257,7 +257,8 @@ class ConfigPages:
             raise bad_value(
                 "namespace", "", Phrase("a single namespace, because an export cannot span namespaces")
             )
-        return Export(found, warnings, _make_download_headers(f"configs-{namespace}.zip", "application/zip"))
+        headers = _make_download_headers(f"configs-{namespace}.zip", "application/zip")
+        return Export(found, warnings, headers, has_origins=True)
 
     async def show_configs(self, request: PageRequest) -> web.Response:
         query, found = await self._find_configs(request, with_gray=True)

@@ -45,7 +45,7 @@ async def test_diff_lists_missing_keys_and_mentions_line_endings(run, registry):
     )
     assert result.stderr.splitlines() == [
         "Note: the line endings change from CRLF to LF.",
-        f"Key only in {TEST}: spring.redis.timeout",
+        f"Key only in {TEST}: spring.redis.timeout is 3s",
     ]
     assert [line for line in result.stdout.splitlines()[2:] if line[0] in "+-"] == ["-    timeout: 3s"]
 

@@ -27,7 +27,7 @@ async def read(run, name="orders.yaml", namespace=PROD):
 async def test_promote_changes_only_the_named_keys(run):
     for key, value in (("spring.redis.lettuce.pool.maxActive", "16"), ("spring.redis.password", "Test#1")):
         await run("config", "set", "orders.yaml", key, "-", "-n", TEST, input=f"{value}\n")
-    listed = (await run(*PROMOTE, status=2)).stdout
+    listed = (await run(*PROMOTE, status=1)).stdout
     assert f"max-active is 16 in {TEST} and 8 in {PROD}" in listed
     assert "Test#1" not in listed
     keys = "spring.redis.lettuce", "spring.redis.timeout"
@@ -73,6 +73,8 @@ async def test_replace_previews_masks_and_selects(run):
     assert await read(run) == make_yaml().replace(PASSWORD, "Spring-43")
     assert PASSWORD in await read(run, "stock.yaml")
     assert PASSWORD in await read(run, namespace=TEST)
+    await run("config", "replace", PASSWORD, "x", "stock.yaml", "typo.yaml", "-n", PROD, "-y", status=1)
+    assert PASSWORD in await read(run, "stock.yaml")
     await run("config", "replace", "absent", "x", "-y", status=1)
 
 
@@ -101,6 +103,8 @@ async def test_import_stops_at_a_configuration_that_changed_after_the_export(run
     await run("config", *change, "-n", PROD)
     command = "config", "import", tmp_path / "out", "-y"
     assert "DEFAULT_GROUP/stock.yaml was " in (await run(*command, "-n", PROD, status=1)).stderr
+    for part in ("DEFAULT_GROUP", "DEFAULT_GROUP/stock.yaml"):
+        await run("config", "import", tmp_path / "out" / part, "-y", "-n", PROD, status=1)
     assert await read(run) == make_yaml()
     assert "1 configuration published" in (await run(*command, "-n", PROD, "--if-changed", "skip")).stdout
     assert await read(run) == "edited: true\n"

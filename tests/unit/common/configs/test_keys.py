@@ -49,6 +49,13 @@ def test_format_and_spelling_make_no_difference(config_type, content):
             [("r[name=b].u", "1", "2"), ("r[name=a]", None, "name: a")],
         ),
         ("r: [a, b]", "r: [b, c]", [("r[0]", "a", None), ("r[1]", None, "c")]),
+        ("r: [a, b]", "r: [a, c]", [("r[1]", "b", "c")]),
+        ("r: [Auth, Path=/b]", "r: [Path=/a]", [("r[0]", "Auth", None), ("r[1]", "Path=/b", "Path=/a")]),
+        (
+            "r: [{to: n}, {to: a, max: 2}]",
+            "r: [{to: a, max: 1}]",
+            [("r[0]", "to: n", None), ("r[1].max", "2", "1")],
+        ),
         ("r: [-v, x, -v]", "r: [x, -v]", [("r[0]", "-v", None)]),
         ("r: [{url: a, max: 1}]", "r: [{url: b, max: 1}]", [("r[0].url", "a", "b")]),
         ("r: [{id: a, u: 1}, {id: a, u: 2}]", "r: [{id: a, u: 1}, {id: a, u: 3}]", [("r[1].u", "2", "3")]),

@@ -65,6 +65,8 @@ ON_PROD = "---\nspring.config.activate.on-profile: prod\n"
             "c:\n  s[0]:\n    d: a\n  s[1]:\n    d: b\n",
         ),
         ("s:\n- d: a\n- d: b\n  e: 1\n", "s[0]:\n  d: a\n", "s", "s[0]:\n  d: a\ns[1]:\n  d: b\n  e: 1\n"),
+        ("l:\n  a: 2\n  a.b: 2\n", "l:\n  a: 1\n  a.b: 1\n", "l.a", "l:\n  a: 2\n  a.b: 1\n"),
+        ("r: [{to: n}, {to: a, max: 2}]", "r: [{to: a, max: 1}]", "r[1].max", "r: [{to: a, max: 2}]"),
         ("a: 1\n", "# nothing yet", "a", "# nothing yet\na: 1"),
     ],
 )
@@ -121,6 +123,8 @@ def test_a_key_goes_into_the_document_of_its_profile():
         ),
         ("b: 1\n", "a: &x 1\nb: *x\n", "a", "would not be valid"),
         ("b: 1\n", "a: 1\nb: 1\n---\na: 2\n", "a", "leave a with"),
+        ("r: [{id: a, u: 1}]", "r: []", "r[id=a].u", "only one side has"),
+        ("r: [x, a, b]", "r: [a, b, c, d]", "r[1]", "another index"),
         ("r: [a, b]", "r: [b, a]", "r", "the order of a list"),
     ],
 )
@@ -139,6 +143,8 @@ def test_a_document_that_another_profile_shares_is_not_changed():
     ("config_type", "before", "key", "value", "after"),
     [
         ("yaml", "a:\n  max-size: 1 # c\n", "a.maxSize", "2", "a:\n  max-size: 2 # c\n"),
+        ("yaml", "a:\n  max-size: 1\n", "A_MAX_SIZE", "2", "a:\n  max-size: 2\n"),
+        ("yaml", "a:\n  b: 1\n", "${a.b:0}", "1e3", 'a:\n  b: "1e3"\n'),
         ("yaml", "a: 'x'\n", "a", "it's", "a: 'it''s'\n"),
         ("yaml", "a: x\n", "a", "p #1", 'a: "p #1"\n'),
         ("yaml", "a: x\n", "a", "010", 'a: "010"\n'),
@@ -175,6 +181,7 @@ def test_only_a_single_value_can_be_set(key, reason):
         ("yaml", "pwd: old\n", "new #1", "would not be read as written"),
         ("yaml", "pwd: old\n", "#1", "would not be read as written"),
         ("yaml", "pwd: old\n", "0123", "would not be read as written"),
+        ("yaml", "old: old\n", "new", "would change too"),
         ("yaml", "pwd: old\n", "*new", "syntax error"),
         ("properties", "pwd=old\n", "a\\b", "would not be read as written"),
         ("xml", "<pwd>old</pwd>", "a&b", "syntax error"),
@@ -280,10 +287,11 @@ def test_promoting_any_subset_of_differences_changes_exactly_those_keys(config_t
         assert all(pair.change != REORDERED for pair in comparison.differences)
         chosen = [pair for pair in comparison.differences if rng.random() < share]
         names = [
-            f"{pair.parent.name}[{(pair.source or pair.target).scalar.value}]"
+            f"{pair.parent.name}[{key.scalar.value}]"
             if isinstance(pair.part, int) and not pair.label
             else pair.name
             for pair in chosen
+            for key in filter(None, (pair.source, pair.target))
         ]
 
         def is_chosen(key, names=names):

@@ -355,6 +355,7 @@ async def test_configuration_pages_enforce_permissions(start):
 
 
 async def test_open_page_is_notified_of_changes(registry, ann):
+    listeners = list(registry.server.configs.change_listeners)
     await publish(registry, "a: 1")
     page = await ann.open(APP)
     address = html.unescape(page.partition('data-live="')[2].partition('"')[0])
@@ -363,7 +364,7 @@ async def test_open_page_is_notified_of_changes(registry, ann):
         await publish(registry, "a: 1", "other.yaml")
         await publish(registry, "a: 2")
         assert await events.content.readuntil(b"\n\n") == b"event: change\ndata:\n\n"
-    await until(lambda: registry.server.configs.change_listeners == [])
+    await until(lambda: registry.server.configs.change_listeners == listeners)
 
 
 async def test_content_of_the_maximum_size_can_be_edited(registry, ann):

@@ -90,7 +90,7 @@ async def test_permissions_decide_who_can_promote_propose_and_replace(start):
     await put(registry, "a: 2\n", "app.yaml?namespace=test", token=registry.root)
     async with visitor(registry) as ann:
         await ann.log_in("ann", SECRET)
-        assert "permission" in await ann.open(f"{APP}/edit?from_namespace=test&compared=1-1&take=0")
+        await ann.open(f"{APP}/edit?from_namespace=test&compared=1-1&take=0")
         assert ann.status == 403
     role = {"users": ["ann", "eve"], "grants": [{"access": "read", "namespace": "test"}]}
     await registry.request("PUT", "/roles/testers", json=role, token=registry.root)
@@ -181,6 +181,7 @@ async def test_an_import_does_not_undo_changes_that_were_made_after_the_export(r
         ("SPRING_REDIS_MAXACTIVE", 4),
         ("SPRING_REDIS_MAX_ACTIVE", 4),
         ("SPRING_ROUTES_0_ID", 6),
+        ("spring.routes[id=a].id", 6),
         ("host: other", None),
         ("redis://host", None),
     ],

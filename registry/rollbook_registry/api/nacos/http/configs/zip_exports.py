@@ -70,12 +70,14 @@ class Export(NamedTuple):
 
     Attributes:
         warnings: Descriptions of what the export leaves out. They become the comment of the zip file.
+        has_origins: Whether to record the exported versions. The Nacos API omits them, as Nacos does.
     """
 
     configs: Sequence[StoredConfig]
     warnings: Sequence[str]
     headers: Mapping[str, str]
     old_format: bool = False
+    has_origins: bool = False
 
 
 class ConfigExporter:
@@ -195,7 +197,12 @@ def _encode(export: Export, output: BinaryIO) -> Iterator[None]:
         for config in export.configs:
             key, details = config.key.config, msgspec.structs.asdict(get_details(config.record))
             origin = format_origin(key.namespace, config.record.created_at, config.record.version)
-            writer.add(ArchivedConfig(key.group, key.data_id, **details, origin=origin), config.content)
+            writer.add(
+                ArchivedConfig(
+                    key.group, key.data_id, **details, origin=origin if export.has_origins else ""
+                ),
+                config.content,
+            )
             yield
 
 
