@@ -53,6 +53,7 @@ from rollbook_cli.services.overrides import (
 from rollbook_cli.services.register_and_deregister import deregister_instance, register_instances
 from rollbook_cli.services.settings import settings_commands
 from rollbook_cli.services.split import split_traffic
+from rollbook_cli.services.timeline import show_timeline
 from rollbook_cli.services.wait import wait_for_instances
 from rollbook_cli.services.watch import watch_instances
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, RootGroup
@@ -117,6 +118,7 @@ def config_commands() -> None:
         "Troubleshooting commands": [
             run_doctor,
             explain_instances,
+            show_timeline,
             list_events,
             show_top,
             list_drift,

@@ -10,11 +10,16 @@ from rollbook_common.program.terminal_output import make_visible, style
 
 
 def print_changed_lines(old: bytes, new: bytes, config_type: str) -> None:
+    for line in format_changed_lines(old, new, config_type):
+        click.echo(line)
+
+
+def format_changed_lines(old: bytes, new: bytes, config_type: str) -> list[str]:
     secrets = list(find_secrets(old, config_type))
     known = {old[start:end] for start, end in secrets} or None
     before = mask_spans(old, secrets).split(b"\n")
     after = mask_spans(new, find_secrets(new, config_type), known=known).split(b"\n")
-    old_start = new_start = 0
+    changed, old_start, new_start = [], 0, 0
     # The real content is compared, so that a changed secret is shown as a change.
     for old_end, new_end, size in match_lines(old, new):
         for sign, color, lines, numbers in (
@@ -23,5 +28,6 @@ def print_changed_lines(old: bytes, new: bytes, config_type: str) -> None:
         ):
             for number in numbers:
                 text = make_visible(lines[number].decode().removesuffix("\r"))
-                click.echo(style(f"{number + 1:>6} {sign} {text}", fg=color))
+                changed.append(style(f"{number + 1:>6} {sign} {text}", fg=color))
         old_start, new_start = old_end + size, new_end + size
+    return changed

@@ -27,9 +27,11 @@ from rollbook_cli.services.missing_service_hints import add_hints, print_hints
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_cli.services.split import describe_split, format_split
 from rollbook_cli.services.tables_and_states import describe_outage, format_service_state, make_instance_rows
+from rollbook_cli.services.timeline import format_suspects
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvents
+from rollbook_common.api.timeline import Suspects
 from rollbook_common.program.tables import format_table, make_visible
 
 if TYPE_CHECKING:
@@ -65,7 +67,12 @@ async def describe_services(api: ApiClient, service: tuple[str, ...], output: st
     unknown = [name for name, each in found.items() if each is None]
     known = [each for each in found.values() if each is not None]
     namespace = await describe_namespace(api)
-    print_result(output, known, lambda: "\n\n".join(_format_description(each, namespace) for each in known))
+    leads = [
+        await format_suspects(api, each["suspects"], each["outage"]) if "suspects" in each else ""
+        for each in known
+    ]
+    texts = (_format_description(each, namespace, text) for each, text in zip(known, leads, strict=True))
+    print_result(output, known, lambda: "\n\n".join(texts))
     api.warn_if_stale()
     if unknown:
         click.echo(make_visible(f"Service {', '.join(unknown)} not found"), err=True)
@@ -98,12 +105,15 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
             for o in await fetch_overrides(api)
             if get_service_key(o) == key and (o.present or o.key not in keys)
         }
+    if outage is not None:
+        with contextlib.suppress(RefusedError):  # Older registries do not have this route.
+            more["suspects"] = await api.fetch_json(f"{path}/suspects", Suspects)
     fields = msgspec.structs.asdict(listed)
     del fields["saved_split"]  # It is shown as the split.
     return fields | more if listed.instances or any(more.values()) else None
 
 
-def _format_description(found: dict[str, Any], namespace: str) -> str:
+def _format_description(found: dict[str, Any], namespace: str, suspects: str) -> str:
     instances, outage = found["instances"], found["outage"]
     key = ServiceKey(found["namespace"], found["group"], found["service"])
     count = ServiceCount.from_instances(key, instances)
@@ -119,6 +129,7 @@ def _format_description(found: dict[str, Any], namespace: str) -> str:
     ]
     settings = {k: v for k, v in msgspec.to_builtins(found["settings"] or {}).items() if v not in (None, {})}
     sections = {
+        "Configuration changes shortly before the outage": suspects,
         "Instances": instances and format_table(make_instance_rows(instances, WIDE), width=0),
         "Not receiving traffic": "\n".join(make_visible(f"{k}: {v}") for k, v in found["reasons"].items()),
         "Traffic split": format_split(found.get("split", [])),

@@ -87,6 +87,8 @@ async def list_events(
     Without SERVICE, the command lists the events of all services in the namespace. It searches only the
     registry's latest 500 events, so name a service to go back further.
 
+    To see configuration changes too, use `rollbook timeline`.
+
     If you are logged in, the output also shows who made each administrative change.
 
     This command requires a registry (--at).
@@ -126,6 +128,10 @@ async def _list_recent_events(api: ApiClient, limit: int, output: str, *, all_na
     fields = "namespace", "group", "service", "at", "key", "reason"
     result = [select_fields(event, *fields, *["by"] * bool(event.by)) for event in events]
     print_result(output, result, lambda: format_table(table) if events else f"No recent events found{place}")
+    if output in {TABLE, WIDE}:
+        click.echo(
+            "Configuration changes are not listed. To include them, run `rollbook timeline`.", err=True
+        )
     if not events and not all_namespaces:
         await warn_of_unknown_namespace(api)
 

@@ -101,14 +101,14 @@ def mask_secrets(content: bytes, config_type: str) -> bytes:
     return mask_spans(content, find_secrets(content, config_type))
 
 
-def mask_spans(content: bytes, spans: Iterable[Span], *, known: Container[bytes] | None = None) -> bytes:
+def mask_spans(
+    content: bytes, spans: Iterable[Span], *, known: Container[bytes] | None = None, label: bytes = NEW_VALUE
+) -> bytes:
     """Replace each span with `MASK`. If ``known`` is given, label the values that it does not contain."""
     masked, position = bytearray(), 0
     for start, end in spans:
         is_new = known is not None and content[start:end] not in known
-        masked += (
-            content[position:start] + MASK + NEW_VALUE * is_new + b"\n" * content.count(b"\n", start, end)
-        )
+        masked += content[position:start] + MASK + label * is_new + b"\n" * content.count(b"\n", start, end)
         position = end
     return bytes(masked + content[position:]) if position else content
 

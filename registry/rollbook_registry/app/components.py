@@ -16,6 +16,7 @@ from rollbook_registry.api.http.serving.long_polls import LongPolls
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.api.nacos.client_problems import find_client_problems
 from rollbook_registry.api.sessions.connections import SessionServer
+from rollbook_registry.api.usage import ServiceUsage
 from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.auth.logins import LoginService
@@ -122,6 +123,7 @@ class RegistryComponents:
             wall=time.time,
             metrics=metrics,
         )
+        self.usage = ServiceUsage(self.registry, self.configs)
         self.instance_checks = InstanceChecks(self.registry)
         self.record_service.listeners.append(self.instance_checks.on_records_changed)
         self.record_writer = RecordWriter(

@@ -52,6 +52,7 @@ def make_replication(
         describe_deliveries=parts.configs.describe_deliveries,
         describe_pod_health=parts.configs.pod_health.describe_pods,
         describe_nacos_clients=parts.describe_nacos_clients,
+        describe_usage=parts.usage.describe_usage,
         get_notification_failure=parts.get_notification_failure,
         list_rejections=parts.api.metrics.rejections.list_rejections,
         assign_health_checks=parts.instance_checks.assign_health_checks,

@@ -30,6 +30,8 @@ from rollbook_registry.api.http.services.prometheus_targets import PrometheusDis
 from rollbook_registry.api.http.services.quota_check import QuotaCheckApi
 from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY
 from rollbook_registry.api.http.serving.service_access import protect_routes
+from rollbook_registry.api.http.timeline import TimelineApi
+from rollbook_registry.api.timeline import TimelineReader
 from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.lazy_loading import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
 
@@ -68,7 +70,8 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
         *ConfigVersionsApi(parts.configs).routes(),
         *ProposalsApi(parts.configs).routes(),
         *RolloutsApi(parts.configs).routes(),
-        *ConfigClientsApi(parts.configs, parts.registry, replication).routes(),
+        *ConfigClientsApi(parts.configs, parts.registry, parts.usage, replication).routes(),
+        *TimelineApi(_make_timeline_reader(parts, replication), parts.registry).routes(),
         *DiagnosticsApi(
             parts.api,
             replication,
@@ -101,6 +104,10 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
     return protect_routes(add_openapi_route([*add_old_paths(routes)]), parts.service_access)
 
 
+def _make_timeline_reader(parts: RegistryComponents, replication: Replication | None) -> TimelineReader:
+    return TimelineReader(parts.registry, parts.configs, parts.usage, replication)
+
+
 def add_console(
     application: web.Application,
     parts: RegistryComponents,
@@ -110,6 +117,8 @@ def add_console(
     console = ConsoleEntrance(
         ConsoleContext(
             describe_client=parts.describe_client,
+            usage=parts.usage,
+            timeline=_make_timeline_reader(parts, replication),
             registry=parts.registry,
             settings=parts.settings,
             metrics=parts.api.metrics,

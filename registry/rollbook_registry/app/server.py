@@ -199,6 +199,7 @@ class RegistryServer(RegistryComponents):
         if not self.configs.access.is_open:
             self._start_task(self.revocations.run_checks(), "revocations")
         self._start_task(self.configs.writer.run_cleanup(), "configuration clean-up")
+        self._start_task(self.usage.record_changes(), "usage")
         if self.backups is not None:
             self._start_task(self.backups.run(), "backups")
 

@@ -38,8 +38,10 @@ if TYPE_CHECKING:
 
     from rollbook.model.config_responses import PodDeliveries
     from rollbook.model.configs import ConfigKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
+    from rollbook_registry.configs.core.listener import ConfigListener
     from rollbook_registry.configs.core.listener_reports import ListenedConfig, ListeningReport
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.configs.core.search import ConfigFilter
@@ -86,6 +88,7 @@ class ConfigCenter:
     Attributes:
         enabled: Whether configurations are enabled. With ``--configs false``, all calls are rejected.
         change_listeners: Called with the configurations in which a served version has changed.
+        find_client_services: Returns the services of each listener. A higher layer replaces it.
     """
 
     def __init__(
@@ -127,6 +130,9 @@ class ConfigCenter:
             metrics.register(
                 ConfigCollector(self.catalog, self.subscriptions, self.deliveries, self.writer.change_counts)
             )
+        self.find_client_services: Callable[[list[ConfigListener]], list[list[ServiceKey]]] = (
+            lambda listeners: [[] for _ in listeners]
+        )
         self.key_indexes = KeyIndexCache()
         self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = [self.key_indexes.discard]
         self._readable_counts = ReadableCounts(self.catalog, self.access)
@@ -293,7 +299,14 @@ class ConfigCenter:
         """Report on this replica's listeners for a configuration, listing at most ``limit`` individually."""
         clients = [*self.subscriptions.find_clients(key), *self.deliveries.find_rejected_clients(key)]
         disconnects = self.subscriptions.disconnects
-        return describe_listeners(self.catalog, clients, key, limit=limit, disconnects=disconnects)
+        return describe_listeners(
+            self.catalog,
+            clients,
+            key,
+            limit=limit,
+            disconnects=disconnects,
+            find_services=self.find_client_services,
+        )
 
     def describe_deliveries(self) -> PodDeliveries:
         """Report on this replica's pods, and on the missing configurations that its clients watch."""

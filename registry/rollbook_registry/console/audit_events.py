@@ -43,6 +43,7 @@ FORM_ACTIONS: Final = {
     "roles/{role}/delete": "role.delete",
     "import-configs": "config.batch",
     "delete-configs": "config.batch",
+    "undo-configs": "config.batch",
     "replace-configs": "config.batch",
     f"{_CONFIG}/edit": "config.publish",
     f"{_CONFIG}/proposal": "config.publish",

@@ -61,6 +61,7 @@ from rollbook_registry.console.services.outage_actions import make_outage_pages
 from rollbook_registry.console.services.service_pages import ServicePages, parse_service_path
 from rollbook_registry.console.services.service_settings import SettingsActions
 from rollbook_registry.console.text.translation import LANGUAGE, LANGUAGE_COOKIE, LANGUAGES, choose_language
+from rollbook_registry.console.timeline_pages import TimelinePages
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
@@ -96,13 +97,14 @@ class Console:
         self._pages = [
             *ServicePages(context, renderer).pages(),
             *ClientPages(context, renderer).make_pages(),
-            *ConfigPages(context.configs, renderer, api).make_pages(),
+            *ConfigPages(context, renderer, api).make_pages(),
             *ConfigEditor(context.configs, renderer, sessions, api).make_pages(),
             *ProposalPages(context.configs, renderer, sessions, api).make_pages(),
             *ConfigReplacement(context.configs, renderer, sessions, api).make_pages(),
             *config_import.make_pages(),
             *ConfigSelection(context.configs, config_import).make_pages(actions),
             *ConfigActions(context.configs).make_pages(actions),
+            *TimelinePages(context, renderer, sessions, api).make_pages(),
             *LiveUpdates(context).pages(),
             *login_pages.make_pages(),
             *InstanceActions(registry, self._access).make_pages(actions),
@@ -127,7 +129,12 @@ class Console:
 
     def compile_shared_templates(self) -> None:
         self._renderer.compile_templates(
-            "base.html", "macros.html", "health_chart.html", "overview.html", "services.html"
+            "base.html",
+            "macros.html",
+            "health_chart.html",
+            "timeline_macros.html",
+            "overview.html",
+            "services.html",
         )
 
     async def handle_request(self, request: web.Request) -> web.StreamResponse:

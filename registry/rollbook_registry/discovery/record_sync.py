@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from rollbook.model import EntryRef
-    from rollbook.model.records import Override
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import Override, ServiceSettings
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.storage.core.record_kind import RecordChange
     from rollbook_registry.storage.record_service import RecordService
@@ -45,6 +46,7 @@ class RecordSync:
         self._record_service = record_service
         self._override_cleanup: asyncio.Task[None] | None = None
         self._is_started = False
+        self._split_actions: dict[ServiceKey, str] = {}
         record_service.listeners.append(self._apply_changes)
         record_service.write_listeners.append(self._record_authors)
 
@@ -73,10 +75,23 @@ class RecordSync:
 
     def _apply_changes(self, changes: Sequence[RecordChange]) -> None:
         own = [change for change in changes if isinstance(change, CatalogChange)]
+        for change in own:
+            if isinstance(change, ServiceSettingsChange):
+                self._note_split_change(*change)
         if own:
             self._registry.apply(lambda c, now: c.record_changes.apply_durable_records(own, now))
         if any(isinstance(change, OverrideChange) and change.ref.owner for change in own):
             self._start_override_cleanup()
+
+    def _note_split_change(self, service: ServiceKey, settings: ServiceSettings | None) -> None:
+        """Note whether a change affects the split. The old settings are gone when its event is recorded."""
+        old = self._registry.catalog.durable_records.service_settings.get(service)
+        before, after = (
+            each.balancing.split if each and each.balancing else None for each in (old, settings)
+        )
+        self._split_actions.pop(service, None)
+        if (before or None) != (after or None):
+            self._split_actions[service] = "split.set" if after else "split.clear"
 
     def _record_authors(self, changes: Sequence[RecordChange]) -> None:
         get_audited_request().is_routine = False  # every write to the store is an administrative change
@@ -92,7 +107,7 @@ class RecordSync:
                     reason = (
                         EventReason.SETTINGS_DELETED if settings is None else EventReason.SETTINGS_CHANGED
                     )
-                    record_author(service, "", reason)
+                    record_author(service, "", reason, self._split_actions.pop(service, ""))
 
     def _on_pods_ended(self, event: PodsEnded) -> None:
         if any(pod.fenced for pod in event.pods):

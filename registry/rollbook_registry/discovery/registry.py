@@ -152,7 +152,7 @@ class Registry:
             ordinal=ordinal,
             has_replicas=has_replicas,
         )
-        self.history = EventHistory(settings.max_events)
+        self.history = EventHistory(settings.max_events, wall())
         self.health_history = HealthHistory(self.catalog.services, clock)
         self.outages = OutageTracker(
             self.catalog.services, self.history, retention=settings.outage_retention, wall=wall
@@ -286,13 +286,13 @@ class Registry:
             return False
         return held.registrant == client if held.registrant else client.rpartition(" ")[2] == ref.ip
 
-    def record_author(self, service: ServiceKey, key: str, reason: EventReason) -> None:
+    def record_author(self, service: ServiceKey, key: str, reason: EventReason, action: str = "") -> None:
         """Attribute an event, which has just occurred, to the current request's client on every replica."""
         identity, request = CURRENT_IDENTITY.get(), get_audited_request()
         author = "" if identity.role in ANONYMOUS_ROLES else identity.name
         if identity.role is Role.UNRESTRICTED and request.address:
             author = ADDRESS_AUTHOR_PREFIX + unmap_ipv4(request.address)
-        notice = ChangeNotice(service, key, reason.value, author, request.action)
+        notice = ChangeNotice(service, key, reason.value, author, action or request.action)
         if notice.by or not key:
             self.record_notice(notice)
             if self.other_replicas is not None:

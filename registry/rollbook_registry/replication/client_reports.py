@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.configs.core.listener_reports import ListenedConfig
 from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
 
@@ -30,6 +32,33 @@ class ClientReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     configs: list[ListenedConfig] = []
     services: list[ClientSubscription] = []
+
+
+class UsageQuestion(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Selects the parts of a `UsageReport`. ``reached`` contains the names of services."""
+
+    reached: list[str] = []
+    dependencies_of: ServiceKey | None = None
+    watched: bool = False
+
+
+class ReachedService(NamedTuple):
+    """The times of the first and the last change to a configuration that a service was watching."""
+
+    service: ServiceKey
+    config: ConfigKey
+    first: float
+    last: float
+
+
+class UsageReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the clients of a replica use. Only a combined report has ``silent_replicas``."""
+
+    reached: list[ReachedService] = []
+    recorded_since: float = 0.0
+    dependencies: list[ServiceKey] = []
+    watched: list[ConfigKey] = []
+    silent_replicas: list[int] = []
 
 
 async def collect_reports(

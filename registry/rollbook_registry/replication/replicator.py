@@ -28,7 +28,7 @@ from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.configs.core.pod_health import PodHealthReport
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
 from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded
-from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.replication.client_reports import ClientReport, UsageQuestion, UsageReport
 from rollbook_registry.replication.core.distro import DistroProtocol
 from rollbook_registry.replication.core.membership import choose_instance_checker
 from rollbook_registry.replication.core.messages import (
@@ -46,6 +46,7 @@ from rollbook_registry.replication.core.messages import (
     ReplicaRank,
     StoreReport,
     SubscribersRequest,
+    UsageRequest,
     decode_peer_message,
     encode_peer_message,
 )
@@ -136,6 +137,7 @@ class Replication:
         describe_deliveries: Callable[[], PodDeliveries],
         describe_pod_health: Callable[[list[str]], PodHealthReport],
         describe_nacos_clients: Callable[[], NacosClientReport],
+        describe_usage: Callable[[UsageQuestion], UsageReport],
         list_rejections: Callable[[], list[Rejection]],
         get_notification_failure: Callable[[], str],
         assign_health_checks: Callable[[Callable[[EntryRef], bool]], None],
@@ -184,6 +186,7 @@ class Replication:
         queries.describe_deliveries = describe_deliveries
         queries.describe_pod_health = describe_pod_health
         queries.describe_nacos_clients = describe_nacos_clients
+        queries.describe_usage = describe_usage
         queries.list_rejections = list_rejections
         queries.get_notification_failure = get_notification_failure
         self._event_counter = StaticCounter(
@@ -473,6 +476,11 @@ class Replication:
         """Ask the other replicas what the clients at ``ip`` read. ``None`` means that a replica timed out."""
         reports = await self._ask_replicas(lambda n: ClientRequest(n=n, ip=ip, limit=limit), timeout)
         return {o: report if isinstance(report, ClientReport) else None for o, report in reports.items()}
+
+    async def ask_usage(self, question: UsageQuestion, *, timeout: float) -> dict[int, UsageReport | None]:
+        """Ask the other replicas what their clients use. ``None`` means that a replica timed out."""
+        reports = await self._ask_replicas(lambda n: UsageRequest(n=n, question=question), timeout)
+        return {o: report if isinstance(report, UsageReport) else None for o, report in reports.items()}
 
     async def ask_deliveries(self, *, timeout: float) -> dict[int, PodDeliveries | None]:
         """Ask the other replicas about their pods' files. ``None`` means that a replica timed out."""

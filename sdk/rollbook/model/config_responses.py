@@ -188,7 +188,8 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     reloading the application. `is_new` is true if the client's pod started with the content of the gray
     release. `check_time` is the number of seconds that a sidecar needs to detect a failure, and `silent_for`
     is the number of seconds since a session's last message. `hides_parse_errors` is true for an SDK that may
-    be too old to report content that it cannot parse. Older registries omit the fields from `health` on.
+    be too old to report content that it cannot parse. `services` names the services to which the client
+    seems to belong, if you can read them. Older registries omit the fields from `health` on.
     """
 
     name: str
@@ -211,6 +212,7 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     is_new: bool = False
     check_time: float = 0.0
     silent_for: float = 0.0
+    services: list[str] = []
     hides_parse_errors: bool = False
 
 

@@ -167,10 +167,11 @@ http(["GET /installation"])
 http(["GET /outages", "DELETE /outages/{service}"])
 http(["GET /config-deliveries", "GET /config-mismatches"])
 http("GET /events", query={"limit": 200})
+http("GET /timeline", query={"limit": 200}, quick=True)
 http("GET /services", query={"size": 500, "page": 50})
 http(
     [
-        "GET /services/{service}{,/events,/split-callers,/pods}",
+        "GET /services/{service}{,/events,/split-callers,/pods,/suspects}",
         "GET /services/{service}/instances/{key}/explain",
     ]
 )

@@ -29,6 +29,8 @@ from rollbook_registry.discovery.subscriptions.subscriber_reports import (
     ClientSubscription,
     SubscriberProgress,
 )
+from rollbook_registry.naming.reports.client_health import ClientOrigin
+from rollbook_registry.naming.reports.client_services import ClientServices
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -123,6 +125,7 @@ class NacosUdpSubscribers:
         self._metrics = context.metrics
         self._access = context.service_access
         self._revocations = revocations
+        self._catalog = context.registry.catalog
         self._groups = context.registry.catalog.groups
 
     def subscribe_http_client(
@@ -165,6 +168,7 @@ class NacosUdpSubscribers:
             found = self._subscriptions.find_subscriptions(service)
         else:
             found = (s for s in self._subscriptions if s.address == ip)
+        lookup = ClientServices(self._catalog)
         for subscription in found:
             user_agent, app = (
                 subscription.client_details if isinstance(subscription.client_details, tuple) else ("", "")
@@ -173,6 +177,9 @@ class NacosUdpSubscribers:
             progress = SubscriberProgress(
                 name=app or user_agent,
                 ip=subscription.address,
+                registers=sorted(
+                    lookup.find_services(ClientOrigin(subscription.address), [app], if_unsure=False)
+                ),
                 transport="udp",
                 has_current_list=waiting_for is None,
                 waiting_for=waiting_for or 0.0,

@@ -146,6 +146,14 @@ def format_record_creator(identity: ClientIdentity) -> str:
     return "" if role is None else f"{role}:{unmap_ipv4(identity.name)}"
 
 
+def format_author(author: str) -> str:
+    """Return the name in a stored author such as ``user:rita``, as the audit trail and events show it."""
+    role, _, name = author.partition(":")
+    return (
+        name if name and role in {*_CREATOR_PREFIXES.values(), Role.POD.value, Role.ACCOUNT.value} else author
+    )
+
+
 def make_user_identity(name: str, *, admin: bool, expires: float = 0.0) -> ClientIdentity:
     return ClientIdentity(Role.ADMINISTRATOR if admin else Role.USER, name, "", expires)
 

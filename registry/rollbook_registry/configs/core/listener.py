@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
@@ -51,6 +52,9 @@ class ConfigListener:
     def describe_client(self) -> str:
         """Return the name to display in lists of listeners."""
         return self.name
+
+    def list_data_ids(self, limit: int) -> list[str]:
+        return [key.data_id for key in itertools.islice(self.configs, limit)]
 
     def describe_process(self) -> ClientProcess:
         """Return what is known about the process behind this listener."""

@@ -10,12 +10,13 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey  # msgspec needs this at run time
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.config_delivery import DELIVERED, OUTDATED, WRITE_FAILED, WRITE_PENDING
 from rollbook_registry.configs.core.gray_release_matching import is_new_pod, select_gray_release
 from rollbook_registry.configs.core.records import FORMAL
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from rollbook_registry.configs.core.catalog import ConfigCatalog
     from rollbook_registry.configs.core.disconnects import Disconnects
@@ -37,6 +38,7 @@ class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
         may_be_unread: Whether a sidecar receives the content without reloading the application.
         hides_parse_errors: Whether the client is an SDK that does not report content that it cannot parse.
         is_new: Whether the client's pod has started with the content of the gray release.
+        services: The services to which the client seems to belong.
     """
 
     name: str = ""
@@ -56,6 +58,7 @@ class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     may_be_unread: bool = False
     is_new: bool = False
     hides_parse_errors: bool = False
+    services: list[ServiceKey] = []
 
     def find_state(self, current_md5: str) -> str:
         """Return the client's state, given the hash of the content that it should have."""
@@ -117,20 +120,24 @@ def describe_listeners(
     *,
     limit: int,
     disconnects: Disconnects,
+    find_services: Callable[[list[ConfigListener]], list[list[ServiceKey]]],
 ) -> ListeningReport:
     """Count all listeners by version and content, and list at most ``limit`` of them individually."""
-    found = [_describe_listener(catalog, listener, state, key) for listener, state in listeners]
-    counts = Counter((client.gray, client.md5, client.state) for _, client in found)
+    found = [(*_describe_listener(catalog, listener, state, key), listener) for listener, state in listeners]
+    counts = Counter((client.gray, client.md5, client.state) for _, client, _ in found)
     first = heapq.nsmallest(limit, found, key=lambda item: (item[0], item[1].name, item[1].ip))
+    services = find_services([listener for *_, listener in first])
     return ListeningReport(
         counts=[
             TextCount(gray=gray, md5=md5, state=state, clients=n) for (gray, md5, state), n in counts.items()
         ],
-        clients=[client for _, client in first],
+        clients=[
+            msgspec.structs.replace(item[1], services=own) for item, own in zip(first, services, strict=True)
+        ],
         disconnects=disconnects.find_times(key),
         recorded_since=disconnects.recorded_since,
         last_left_at=disconnects.last_left_at.get(key, 0.0),
-        readers=_describe_readers(catalog, key, disconnects, {client.id for _, client in found})[-limit:]
+        readers=_describe_readers(catalog, key, disconnects, {client.id for _, client, _ in found})[-limit:]
         if limit
         else [],
     )

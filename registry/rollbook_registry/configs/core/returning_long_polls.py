@@ -51,6 +51,10 @@ class AnsweredPolls:
         self._remove_expired()
         return list(self._polls.get(key, {}).values())
 
+    def list_configs(self) -> list[ConfigKey]:
+        self._remove_expired()
+        return list(self._polls)
+
     def _remove_expired(self) -> None:
         now = self._clock()
         while self._expirations and self._expirations[0][0] <= now:

@@ -215,6 +215,13 @@ class ConfigSubscriptions:
     def listeners_of(self, key: ConfigKey) -> list[ConfigListener]:
         return [listener for listener in self._listeners.get(key, ()) if listener.is_application]
 
+    def list_watched_configs(self) -> list[ConfigKey]:
+        """Return the configurations that applications watch, including those between two long polls."""
+        watched = (
+            key for key, listeners in self._listeners.items() if any(one.is_application for one in listeners)
+        )
+        return [*watched, *self._answered_polls.list_configs()]
+
     def iter_missing_configs(self) -> Iterator[ConfigKey]:
         """Yield the configurations that applications watch but that do not exist."""
         for key, listeners in self._listeners.items():

@@ -407,6 +407,7 @@ class ConfigPlanner:
     def _plan_deletion(self, version: StoredConfig, author: Author) -> list[RecordChange]:
         record = ConfigRecord(
             version=version.record.version + 1,
+            type=version.record.type,
             changed_at=self._wall(),
             changed_by=author.name,
             changed_ip=author.ip,

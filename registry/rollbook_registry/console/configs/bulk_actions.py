@@ -77,6 +77,7 @@ class ConfigSelection:
             ),
             back="/console/configs",
             version=compute_version(items),
+            namespaces=[config.key.config.namespace for config in configs],
             is_destructive=True,
         )
 

@@ -38,6 +38,7 @@ class PlannedChange(NamedTuple):
     Attributes:
         refusal: The reason why the change cannot be selected.
         warning: The reason why it is not selected by default.
+        effect: What will happen, unless the configuration is merely changed.
     """
 
     key: ConfigKey
@@ -45,6 +46,7 @@ class PlannedChange(NamedTuple):
     lines: Sequence[DiffLine] = ()
     refusal: str | Phrase | None = None
     warning: Phrase | None = None
+    effect: Phrase | None = None
 
 
 class Outcome(NamedTuple):

@@ -51,7 +51,7 @@ from rollbook_registry.console.configs.pages import (
     get_config_key,
     get_source_key,
 )
-from rollbook_registry.console.configs.recent_changes import make_variant_url, name_author
+from rollbook_registry.console.configs.variants_and_authors import make_variant_url, name_author
 from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page

@@ -9,12 +9,10 @@ from urllib.parse import quote
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.config_responses import UNHEALTHY
 from rollbook.model.configs import CONFIG_TYPES, MAX_GRAY_IPS, ConfigKey, make_config_key
 from rollbook.model.identifiers import check_config_group, check_data_id, check_namespace
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook.phrases import Phrase
-from rollbook_common.api.config_delivery import DELIVERED
 from rollbook_common.configs.secret_masking import guess_format
 from rollbook_common.program.pacing import paced, run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
@@ -33,7 +31,7 @@ from rollbook_registry.configs.core.search import ConfigFilter, make_name_patter
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.key_comparison import MAX_DIFFERENCES, KeyComparison, compare_keys
-from rollbook_registry.console.configs.recent_changes import name_author
+from rollbook_registry.console.configs.variants_and_authors import name_author
 from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.rendering import (
@@ -43,6 +41,7 @@ from rollbook_registry.console.framework.rendering import (
     make_config_url,
 )
 from rollbook_registry.console.text.translation import gettext
+from rollbook_registry.console.views.config_clients import ClientGroup, group_clients
 from rollbook_registry.console.views.config_text import (
     DiffLine,
     Listing,
@@ -51,6 +50,7 @@ from rollbook_registry.console.views.config_text import (
     make_listing,
 )
 from rollbook_registry.console.views.service_list import PageNumbers, paginate
+from rollbook_registry.replication.client_reports import UsageQuestion, UsageReport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.console.framework.api_calls import ApiCaller
+    from rollbook_registry.console.framework.context import ConsoleContext
     from rollbook_registry.console.framework.page_types import PageRequest
     from rollbook_registry.console.framework.rendering import Renderer
 
@@ -77,6 +78,7 @@ MAX_DIFFERENCES_PER_ROW: Final = 5
 
 DELETED: Final = "deleted"
 GRAY: Final = "gray"
+UNWATCHED: Final = "unwatched"
 FILTERS: Final = ("q", "namespace", "group", "type", "tags", "app", "text", "state", "sort")
 _SORT_KEYS: Final[dict[str, Callable[[StoredConfig], Any] | None]] = {
     "": None,
@@ -108,6 +110,8 @@ class ConfigListing(NamedTuple):
     can_propose: bool
     can_copy: bool
     has_access: bool
+    unwatched: set[ConfigKey]
+    silent_replicas: list[int]
     proposals: dict[ConfigKey, ProposalInfo]
 
 
@@ -136,6 +140,7 @@ class ConfigView(NamedTuple):
     previous: int
     gray: list[StoredConfig]
     clients: dict[str, Any]
+    client_groups: list[ClientGroup]
     refusal: Problem | None
     can_propose: bool
     proposal: ConfigRecord | None
@@ -185,8 +190,9 @@ class NamespaceComparison(NamedTuple):
 
 
 class ConfigPages:
-    def __init__(self, center: ConfigCenter, renderer: Renderer, api: ApiCaller) -> None:
-        self._center = center
+    def __init__(self, context: ConsoleContext, renderer: Renderer, api: ApiCaller) -> None:
+        self._context = context
+        self._center = center = context.configs
         self._renderer = renderer
         renderer.add_global("name_author", lambda record, viewer: name_author(self._center, record, viewer))
         renderer.add_global("present_record", center.present_record)
@@ -214,7 +220,7 @@ class ConfigPages:
         query = {name: request.get_text(name) for name in FILTERS} | {"namespace": request.namespace}
         request.get_choice("type", ("", *CONFIG_TYPES))
         wanted = _make_filter(query)
-        state = request.get_choice("state", ("", DELETED, GRAY))
+        state = request.get_choice("state", ("", DELETED, GRAY, UNWATCHED))
         if state == DELETED:
             await self._center.confirm_current()
             found = await self._center.search_deleted(wanted, request.viewer)
@@ -224,6 +230,10 @@ class ConfigPages:
             if state == GRAY:
                 keys = {gray.key.config for gray in grays}
                 found = await select_paced(found, lambda config: config.key.config in keys)
+            if state == UNWATCHED:
+                watched = set((await self._ask_for_watched()).watched)
+                found = await select_paced(found, lambda config: config.key.config not in watched)
+                grays = [gray for gray in grays if gray.key.config not in watched]
             # A configuration can consist of nothing but gray releases.
             find = self._center.catalog.find_record
             if with_gray and (
@@ -233,6 +243,9 @@ class ConfigPages:
         if sort_key := _SORT_KEYS[request.get_choice("sort", SORT_CHOICES)]:
             found.sort(key=sort_key)
         return query, found
+
+    async def _ask_for_watched(self) -> UsageReport:
+        return await self._context.usage.ask_replicas(self._context.replication, UsageQuestion(watched=True))
 
     async def export_configs(self, request: PageRequest) -> web.StreamResponse:
         """Send the selected configurations, or all that match the filters, as a zip file.
@@ -271,6 +284,7 @@ class ConfigPages:
             g for g in grants if not request.namespace or compile_wildcards(g.namespace)(request.namespace)
         ]
         proposals = center.proposals.list_readable(request.viewer, request.namespace or None)
+        usage = await self._ask_for_watched()
         view = ConfigListing(
             query,
             sorted(await self._center.count_readable(request.viewer)),
@@ -283,6 +297,8 @@ class ConfigPages:
             can_propose=any(grant.allows(PROPOSE) for grant in here),
             can_copy=any(grant.allows(WRITE) for grant in grants),
             has_access=bool(grants),
+            unwatched=set(keys).difference(usage.watched),
+            silent_replicas=usage.silent_replicas,
             proposals={ConfigKey(one.namespace, one.group, one.data_id): one for one in proposals},
         )
         return self._render(request, "configs.html", view)
@@ -312,9 +328,7 @@ class ConfigPages:
                     config_type,
                     reveal=reveals_secrets(request),
                 )
-        # The API lists up-to-date clients last, which could hide one that a gray release has made unhealthy.
-        clients = await fetch_clients(self._api, request, key, size=MAX_GRAY_IPS if gray else ROWS_PER_PAGE)
-        clients["clients"] = sorted(clients["clients"], key=_rank_client)[:ROWS_PER_PAGE]
+        clients = await fetch_clients(self._api, request, key, size=MAX_GRAY_IPS)
         pages = paginate(len(history), page=request.get_page_number(), size=ROWS_PER_PAGE)
         view = ConfigView(
             key=key,
@@ -330,6 +344,7 @@ class ConfigPages:
             previous=next((old.version for old in history if not old.is_deleted), 0),
             gray=gray,
             clients=clients,
+            client_groups=group_clients(clients["clients"]),
             refusal=find_write_refusal(self._center, request, key),
             can_propose=self._center.access.can_access(request.viewer, key, PROPOSE),
             proposal=catalog.proposals.get(key),
@@ -453,11 +468,6 @@ async def fetch_clients(api: ApiCaller, request: PageRequest, key: ConfigKey, *,
     """Return the API's report on a configuration's clients, which lists at most ``size`` of them."""
     call = make_config_call("config_clients", key, query={"size": str(size)})
     return dict((await api.call_api(request.http, call, request.viewer)).value)
-
-
-def _rank_client(client: dict[str, Any]) -> tuple[bool, bool]:
-    """Sort clients in trouble first, followed by the other clients of gray releases."""
-    return client["state"] == DELIVERED and client["health"] != UNHEALTHY, client["gray"] == FORMAL
 
 
 def find_write_refusal(center: ConfigCenter, request: PageRequest, key: ConfigKey) -> Problem | None:

@@ -62,6 +62,7 @@ class Action:
         version: A fingerprint of the record being edited, used to detect concurrent changes.
         deletion: The path of the page that deletes the same record, if there is one.
         difference: A diff of the content that the action changes.
+        namespaces: The affected namespaces, if the path does not name one.
         check_new: Raises a `Problem` if the name in a form that creates a record is already taken.
         holds_back_traffic: Whether the record can keep traffic away from instances. If so, the form warns
             when the registry has no persistent volume.
@@ -78,6 +79,7 @@ class Action:
     version: str = ""
     deletion: str = ""
     difference: Sequence[DiffLine] = ()
+    namespaces: Sequence[str] = ()
     is_destructive: bool = False
     holds_back_traffic: bool = False
     check_new: Callable[[FormValues], None] = lambda _: None

@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.http.declarations.route_types import Route
     from rollbook_registry.api.http.serving.long_polls import LongPolls
+    from rollbook_registry.api.timeline import TimelineReader
+    from rollbook_registry.api.usage import ServiceUsage
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.role_management import RoleService
@@ -42,4 +44,6 @@ class ConsoleContext(ApiContext):
     roles: RoleService
     long_polls: LongPolls
     describe_client: Callable[[str, int], ClientReport]
+    usage: ServiceUsage
+    timeline: TimelineReader
     api_routes: list[Route]

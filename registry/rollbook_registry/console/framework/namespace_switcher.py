@@ -25,7 +25,17 @@ NAMESPACE_COOKIE: Final = "rollbook-namespace"
 REFRESH_HEADER: Final = "Rollbook-Namespace"
 """Sent by live updates, so that an open tab neither follows nor overwrites a choice made in another tab."""
 
-_SECTIONS: Final = ("services", "configs", "search", "nodes", "namespaces", "users", "roles", "account")
+_SECTIONS: Final = (
+    "timeline",
+    "services",
+    "configs",
+    "search",
+    "nodes",
+    "namespaces",
+    "users",
+    "roles",
+    "account",
+)
 _TOP_LEVEL_PATHS: Final = {"/", "/console", *(f"/console/{section}" for section in _SECTIONS)}
 
 

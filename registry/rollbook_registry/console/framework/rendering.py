@@ -7,7 +7,9 @@ templates cannot use inline scripts or styles.
 from __future__ import annotations
 
 import hashlib
+import re
 import time
+import zlib
 from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime
 from pathlib import Path
@@ -23,7 +25,9 @@ from rollbook.phrases import Phrase
 from rollbook_common.api.config_delivery import describe_state
 from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.api.store_failures import get_store_advice
+from rollbook_common.api.timeline import SUSPECT_SECONDS
 from rollbook_registry.auth.core.grant_evaluation import describe_grant_source
+from rollbook_registry.auth.core.identity import format_author
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
 from rollbook_registry.console.text.api_codes import translate_code
 from rollbook_registry.console.text.translation import (
@@ -35,6 +39,7 @@ from rollbook_registry.console.text.translation import (
     translate,
 )
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
+from rollbook_registry.console.views.event_texts import describe_burst, describe_entry, row_tone
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -58,6 +63,11 @@ SECURITY_HEADERS: Final = {
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
 }
+
+_PRODUCTION: Final = re.compile(
+    r"(?<![a-z])(?<!pre.)(?<!non.)(prod|production|prd|live)(?![a-z])|(?<![预非])生产|正式|线上"
+)
+_NAMESPACE_COLORS: Final = 7
 
 _MINUTE: Final = 60
 _HOUR: Final = 3600
@@ -107,6 +117,7 @@ class Renderer:
         environment.filters.update(
             address=format_address,
             ago=format_age,
+            author=format_author,
             clock=format_clock_time,
             clock_of_day=format_clock_of_day,
             code=translate_code,
@@ -114,6 +125,7 @@ class Renderer:
             gettext=gettext,
             grant_source=describe_grant_source,
             iso=format_iso_time,
+            namespace_color=choose_namespace_color,
             namespace_title=format_namespace,
             number=format_number,
             percent=format_percent,
@@ -126,6 +138,11 @@ class Renderer:
             config_examples=make_config_examples,
             config_url=make_config_url,
             describe_delivery=describe_state,
+            describe_burst=describe_burst,
+            describe_entry=describe_entry,
+            row_tone=row_tone,
+            suspect_seconds=SUSPECT_SECONDS,
+            current_namespace=_get_current_namespace,
             instance_url=make_instance_url,
             languages=LANGUAGES,
             node_url=make_node_url,
@@ -213,6 +230,18 @@ def format_namespace(namespace: str) -> str:
     """Return a namespace's title, or its ID if it has no title."""
     switcher = SWITCHER.get()
     return switcher.titles.get(namespace, namespace) if switcher is not None else namespace
+
+
+def choose_namespace_color(namespace: str) -> str:
+    """Return the CSS class of a namespace. Red is reserved, so that nothing else can look like production."""
+    name = format_namespace(namespace).lower()
+    is_production = _PRODUCTION.search(name) or _PRODUCTION.search(namespace.lower())
+    return "ns-production" if is_production else f"ns-{zlib.crc32(name.encode()) % _NAMESPACE_COLORS}"
+
+
+def _get_current_namespace() -> str:
+    switcher = SWITCHER.get()
+    return switcher.current if switcher is not None else ""
 
 
 def format_config_key(key: ConfigKey) -> str:

@@ -30,14 +30,13 @@ from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.http.configs.clients import collect_deliveries
 from rollbook_registry.api.http.services.diagnostics import collect_rejections
 from rollbook_registry.api.http.serving.service_access import prepare_filter
+from rollbook_registry.api.timeline import TimelineFilter
 from rollbook_registry.auth.audit import can_see_authors
 from rollbook_registry.configs.content_search import ContentSearch
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
-from rollbook_registry.console.configs.recent_changes import list_recent_changes
 from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADER
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.rendering import format_address, format_namespace, make_service_url
-from rollbook_registry.console.services.client_pages import collect_client_reports
 from rollbook_registry.console.text.translation import translate
 from rollbook_registry.console.views.instance import build_instance_view
 from rollbook_registry.console.views.instance_search import INSTANCE_HEALTH_CHOICES, InstanceSearch
@@ -54,23 +53,26 @@ from rollbook_registry.console.views.service_list import (
     limit_to_namespace,
     list_services,
 )
-from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
-from rollbook_registry.console.views.topology import build_topology, sample_addresses
-from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
+from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS, combine_reports
+from rollbook_registry.console.views.topology import build_topology
+from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, UsageQuestion, collect_reports
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
+    from rollbook_common.api.timeline import Suspects, Timeline
     from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.console.configs.recent_changes import RecentChange
     from rollbook_registry.console.framework.context import ConsoleContext
     from rollbook_registry.console.framework.page_types import PageRequest
     from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.overview import Overview
     from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
     from rollbook_registry.naming.reports.event_history import PastEvent
 
 SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
+
+OVERVIEW_ROWS: Final = 7
+MAX_EXPLAINED: Final = 5
+"""The number of services in trouble for which the overview looks up suspects and callers."""
 
 DEPENDENCIES_MAX_AGE: Final = 30.0
 """Seconds for which live updates reuse the dependencies of a service. Their health is never cached."""
@@ -94,13 +96,15 @@ class SearchResults(NamedTuple):
 
 
 class OverviewPage(NamedTuple):
-    """The data for the overview page. ``activity`` contains instance events and configuration changes."""
+    """The data for the overview page. Only the first services in trouble have suspects and callers."""
 
     overview: Overview
     counts: list[tuple[int, int]]
-    activity: list[EventGroup | RecentChange]
+    timeline: Timeline
     undelivered: list[UndeliveredConfig]
     rollouts: list[tuple[ConfigKey, ConfigRecord]]
+    suspects: dict[ServiceKey, Suspects]
+    callers: dict[ServiceKey, list[ServiceKey]]
 
 
 class ServicePages:
@@ -145,8 +149,9 @@ class ServicePages:
                 history.list_services(), limit_to_namespace(request.can_read, request.namespace)
             )
         )
-        changes = await list_recent_changes(
-            self._configs, request.viewer, namespace=request.namespace or None
+        wanted = TimelineFilter(request.namespace, only_recent=True)
+        timeline = await self._context.timeline.read_timeline(
+            request.viewer, request.can_read, wanted, limit=OVERVIEW_ROWS
         )
         overview = build_overview(
             self._registry,
@@ -156,17 +161,34 @@ class ServicePages:
             rejected.rejections,
             request.namespace,
             namespace_title=format_namespace(request.namespace),
-            with_authors=can_see_authors(request.viewer),
         )
-        activity: list[EventGroup | RecentChange] = [*overview.changes, *changes]
-        activity.sort(key=lambda change: -change.at)
+        troubled = [each.key for each in overview.outages] + [
+            each.key for each in overview.unhealthy_services
+        ]
+        del troubled[MAX_EXPLAINED:]
+        suspects, callers = await asyncio.gather(
+            self._context.timeline.find_suspects(request.viewer, overview.outages[:MAX_EXPLAINED]),
+            asyncio.gather(*(self._find_callers(key, request) for key in troubled)),
+        )
         rollouts = [
             each
             for each in self._configs.list_rollouts(request.viewer)
             if request.namespace in {"", each[0].namespace}
         ]
-        view = OverviewPage(overview, counts, activity, undelivered, rollouts)
+        view = OverviewPage(
+            overview,
+            counts,
+            timeline,
+            undelivered,
+            rollouts,
+            suspects,
+            dict(zip(troubled, callers, strict=True)),
+        )
         return self._renderer.render_page("overview.html", view, viewer=request.viewer, path="/")
+
+    async def _find_callers(self, key: ServiceKey, request: PageRequest) -> list[ServiceKey]:
+        callers = combine_reports(await self._describe_subscribers(key)).callers
+        return [each.service for each in callers if each.service != key and request.can_read(each.service)]
 
     async def show_services(self, request: PageRequest) -> web.Response:
         query = ServiceQuery(
@@ -219,7 +241,11 @@ class ServicePages:
             with_authors=can_see_authors(request.viewer),
         )
         callers = [caller.service for caller in view.subscribers.callers]
+        suspects = await self._context.timeline.find_suspects(
+            request.viewer, [view.outage] if view.outage else []
+        )
         view = view._replace(
+            suspects=suspects.get(key),
             topology=build_topology(
                 self._registry, key, callers=callers, dependencies=dependencies, can_read=request.can_read
             ),
@@ -228,23 +254,13 @@ class ServicePages:
         return self._renderer.render_page("service.html", view, viewer=request.viewer, path=request.http.path)
 
     async def _find_dependencies(self, key: ServiceKey, *, use_cache: bool) -> set[ServiceKey]:
-        """Return the services that a sample of the service's instances subscribe to.
-
-        Each address requires a scan of every replica's subscriptions, so live updates use a cache. A client
-        that connects from an address other than the one that it registered is not found.
-        """
+        """Return the services that a service calls. Live updates use a cache, because this needs a scan."""
         now = self._registry.now()
         self._dependencies = {k: cached for k, cached in self._dependencies.items() if cached[0] > now}
         if use_cache and key in self._dependencies:
             return self._dependencies[key][1]
-        addresses = sample_addresses(self._registry.catalog, key)
-        if not addresses:
-            return set()
-        by_address = await asyncio.gather(*(collect_client_reports(self._context, ip) for ip in addresses))
-        reports = [report for found in by_address for report in found.values() if report is not None]
-        dependencies = {
-            s.service for report in reports for s in report.services if key in s.progress.registers
-        }
+        usage = await self._context.usage.ask_replicas(self._replication, UsageQuestion(dependencies_of=key))
+        dependencies = set(usage.dependencies)
         self._dependencies[key] = (now + DEPENDENCIES_MAX_AGE, dependencies)
         return dependencies
 

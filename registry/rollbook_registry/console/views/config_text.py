@@ -92,7 +92,8 @@ def compare_texts(
     known = {old[start:end] for start, end in old_secrets} or None
     masked = mask_spans(old, old_secrets)
     before = _show_side(old, masked, old_type, {line.old for line in lines}, reveal=reveal)
-    masked = mask_spans(new, find_secrets(new, config_type), known=known)
+    label = b" " + gettext("(new value)").encode()
+    masked = mask_spans(new, find_secrets(new, config_type), known=known, label=label)
     after = _show_side(new, masked, config_type, {line.new for line in lines}, reveal=reveal)
     for n, line in enumerate(lines):
         # An unchanged line can be part of a secret on only one side.

@@ -9,14 +9,17 @@ from __future__ import annotations
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook.model.configs import FORMAL
 from rollbook.phrases import gettext_noop
-from rollbook_registry.console.text.translation import gettext, translate
+from rollbook_common.api.timeline import CONFIG
+from rollbook_registry.console.text.translation import format_quantity, gettext, translate
 from rollbook_registry.naming.model.events import EventReason
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.api.timeline import TimelineEntry, TimelineRow
     from rollbook_registry.naming.reports.event_history import PastEvent
 
 EVENT_TEXTS: Final = {
@@ -68,6 +71,18 @@ _ACTION_TEXTS: Final = {
     "instance.online": gettext_noop("brought online"),
 }
 
+_TIMELINE_TEXTS: Final = {
+    "offline": _ACTION_TEXTS["instance.offline"],
+    "online": _ACTION_TEXTS["instance.online"],
+    "split_changed": gettext_noop("traffic split changed"),
+    "split_removed": gettext_noop("traffic split removed"),
+}
+_BURST_TEXTS: Final = {
+    "published": gettext_noop("%(configurations)s published"),
+    "deleted": gettext_noop("%(configurations)s deleted"),
+    "rolled_back": gettext_noop("%(configurations)s rolled back"),
+}
+
 _BAD: Final = {
     EventReason.SILENT,
     EventReason.EXPIRED,
@@ -95,6 +110,47 @@ def describe_event(event: PastEvent) -> str:
         return gettext(text)
     action = gettext(_ACTION_TEXTS.get(event.action) or _TEXTS_BEFORE_AUTHOR.get(event.reason, text))
     return gettext("%(action)s by %(by)s", action=action, by=translate(event.describe_author()))
+
+
+def describe_entry(entry: TimelineEntry) -> str:
+    """Return the text that follows the name of a timeline entry's service or configuration."""
+    if entry.kind != CONFIG:
+        return _describe_action(entry.action, has_author=bool(entry.author))
+    if entry.gray != FORMAL and entry.action == "deleted":
+        return gettext("gray release %(gray)s ended", gray=entry.gray)
+    if entry.gray != FORMAL:
+        return gettext("gray release %(gray)s was published", gray=entry.gray)
+    if entry.action == "published":
+        return gettext("was published as version %(version)s", version=entry.version)
+    return gettext("was deleted") if entry.action == "deleted" else gettext("was rolled back")
+
+
+def describe_burst(row: TimelineRow) -> str:
+    first = row.entries[0]
+    if first.kind == CONFIG:
+        count = format_quantity(len({entry.config for entry in row.entries}), "configuration")
+        if first.gray != FORMAL:
+            return gettext("Gray releases of %(configurations)s changed", configurations=count)
+        return gettext(_BURST_TEXTS[first.action], configurations=count)
+    count = (
+        format_quantity(len({entry.instance for entry in row.entries}), "instance") if first.instance else ""
+    )
+    if len(row.actions) > 1:
+        return gettext("%(instances)s started, changed, or stopped", instances=count)
+    return f"{count} {_describe_action(first.action, has_author=bool(first.author))}"
+
+
+def _describe_action(action: str, *, has_author: bool) -> str:
+    if action in _TIMELINE_TEXTS:
+        return gettext(_TIMELINE_TEXTS[action])
+    reason = EventReason(action)
+    return gettext(
+        _TEXTS_BEFORE_AUTHOR[reason] if has_author and reason in _TEXTS_BEFORE_AUTHOR else EVENT_TEXTS[reason]
+    )
+
+
+def row_tone(row: TimelineRow) -> str:
+    return "bad" if row.entries[0].action in _BAD else "good" if row.actions.keys() <= _GOOD else "neutral"
 
 
 def event_tone(reason: EventReason) -> str:

@@ -1,4 +1,4 @@
-"""Builds the overview page: outages, totals, recent changes, self-preservation, drift, and replica status."""
+"""Builds the overview page: outages, totals, self-preservation, drift, and replica status."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.console.text.translation import format_quantity, gettext, ngettext
-from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.service_list import limit_to_namespace, make_service_row
 from rollbook_registry.naming.model.service_filter import any_service
 from rollbook_registry.naming.reports.drift import find_drifting_pods
@@ -18,7 +17,6 @@ if TYPE_CHECKING:
     from rollbook_common.api.outages import Outage
     from rollbook_common.api.rejections import Rejection
     from rollbook_common.api.responses import DriftingPod
-    from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.service_list import ServiceRow
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.model.service_filter import ServiceFilter
@@ -53,7 +51,6 @@ class Overview(NamedTuple):
     settled: bool
     unhealthy_services: list[ServiceRow]
     unhealthy_total: int
-    changes: list[EventGroup]
     kept_leases: int
     drift: list[DriftingPod]
     rejections: Sequence[Rejection]
@@ -78,7 +75,6 @@ def build_overview(
     namespace: str = "",
     *,
     namespace_title: str = "",
-    with_authors: bool = False,
 ) -> Overview:
     """Build the data for the overview page. ``now`` is the current time on the catalog's clock."""
     catalog = registry.catalog
@@ -127,10 +123,6 @@ def build_overview(
         settled=settled,
         unhealthy_services=[make_service_row(s, catalog.durable_records) for s in partly[:MAX_LISTED]],
         unhealthy_total=len(partly),
-        changes=group_events(
-            (e for e in registry.history.recent_events(with_authors=with_authors) if can_read(e.service)),
-            MAX_LISTED,
-        ),
         kept_leases=kept,
         drift=drift,
         rejections=rejections,

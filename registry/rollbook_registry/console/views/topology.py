@@ -5,8 +5,7 @@ A service calls another service if a client that registered one of its instances
 
 from __future__ import annotations
 
-import heapq
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook_registry.console.views.service_list import ServiceRow, make_service_row
 
@@ -15,10 +14,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.model.service_filter import ServiceFilter
-
-SAMPLED_INSTANCES: Final = 3
 
 
 class Topology(NamedTuple):
@@ -27,14 +23,6 @@ class Topology(NamedTuple):
     service: ServiceRow
     callers: list[ServiceRow]
     dependencies: list[ServiceRow]
-
-
-def sample_addresses(catalog: Catalog, key: ServiceKey) -> set[str]:
-    """Return the IP addresses of a few instances, whose subscriptions represent the whole service."""
-    service = catalog.get_service(key)
-    instances = service.instances.values() if service is not None else ()
-    ranked = ((not i.healthy, i.ip) for i in instances if i.ephemeral)
-    return {ip for _, ip in heapq.nsmallest(SAMPLED_INSTANCES, ranked)}
 
 
 def build_topology(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from typing import TYPE_CHECKING, NamedTuple
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -16,6 +17,9 @@ if TYPE_CHECKING:
 
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
     from rollbook_registry.naming.model.services import Service
+
+_UDP_SAMPLE: Final = 3
+"""The number of instances whose UDP subscriptions are examined, because each requires a scan of them all."""
 
 
 class SubscriberProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -111,6 +115,23 @@ class SubscriberReporter:
         ]
         found += self._describe_udp_subscriptions(None, ip)
         return sorted(found, key=lambda subscription: subscription.service)[:limit]
+
+    def list_dependencies(self, key: ServiceKey) -> list[ServiceKey]:
+        """Return the services that list ``key`` among their callers in `describe_subscribers`."""
+        subscribers = {s.subscriber for topic in self._topics.values() for s in topic.subscriptions}
+        found = {
+            service
+            for subscriber in subscribers
+            if key in subscriber.list_registered_services()
+            for service in subscriber.subscriptions
+        }
+        # A UDP subscriber has no connection, so it announces the same address that it registers.
+        service = self._get_service(key)
+        addresses = (
+            {instance.ip for instance in islice(service.instances.values(), _UDP_SAMPLE)} if service else ()
+        )
+        udp = (each for ip in addresses for each in self._describe_udp_subscriptions(None, ip))
+        return list(found.union(each.service for each in udp if key in each.progress.registers))
 
     def _iterate_split_callers(self, key: ServiceKey) -> Iterator[SplitCaller]:
         topic = self._topics.get(key)

@@ -67,6 +67,7 @@ class PackedLog(Generic[K, V]):
         # A buffer starts with a newline, and each line ends with one. The buffers are created together, so
         # that their headers share a few pages.
         self._buffers = [bytearray(b"\n") for _ in range(capacity // RECORDS_PER_BUFFER + 1)]
+        self._evicted = bytearray()
         self._order = bytearray()
         """The buffer index of each line, oldest first."""
 
@@ -100,8 +101,13 @@ class PackedLog(Generic[K, V]):
     def _remove_oldest(self) -> None:
         buffer = self._buffers[int.from_bytes(self._order[:_INDEX_BYTES])]
         end = buffer.index(b"\n", 1)
+        self._evicted = buffer[1:end] or self._evicted
         del buffer[:end], self._order[:_INDEX_BYTES]
         self._bytes -= end
+
+    def find_last_evicted(self) -> V | None:
+        """Return the value that was last removed from the start of the log, if any."""
+        return self._decode_value(self._evicted.partition(b"\t")[2]) if self._evicted else None
 
     def remove_oldest_while(self, is_expired: Callable[[V], bool]) -> Steps[None]:
         """Remove records from the start of the log, yielding after each one."""

@@ -75,12 +75,12 @@ def describe_clients(
     """Return the health of each client, in the same order."""
     own_groups: dict[ClientOrigin, set[GroupKey]] = {}
     for origin in origins:
-        own_groups[origin] = _find_own_groups(catalog, origin)
+        own_groups[origin] = find_own_groups(catalog, origin)
         yield
     claimed = set().union(*own_groups.values())
     found: dict[ClientOrigin, tuple[bool, list[ListedInstance]]] = {}
     for origin, groups in own_groups.items():
-        listed = _list_instances(catalog, groups)
+        listed = list_instances(catalog, groups)
         found[origin] = bool(listed), listed or _list_at_address(catalog, origin, claimed)
         yield
     # A removed instance no longer leads to its service, so read the latest events of all services as well.
@@ -93,20 +93,20 @@ def describe_clients(
     return [health[origin] for origin in origins], trouble
 
 
-def _find_own_groups(catalog: Catalog, origin: ClientOrigin) -> set[GroupKey]:
+def find_own_groups(catalog: Catalog, origin: ClientOrigin) -> set[GroupKey]:
     lease = catalog.get_lease(LeaseId(origin.lease)) if origin.lease else None
     groups = {group_key(ref) for ref in lease.entries} if lease is not None else set()
     return groups | {origin.pod} if origin.pod else groups
 
 
-def _list_instances(catalog: Catalog, keys: Iterable[GroupKey]) -> list[ListedInstance]:
+def list_instances(catalog: Catalog, keys: Iterable[GroupKey]) -> list[ListedInstance]:
     return [one for group in map(catalog.groups.get, keys) if group is not None for one in group.listed]
 
 
 def _list_at_address(catalog: Catalog, origin: ClientOrigin, claimed: set[GroupKey]) -> list[ListedInstance]:
     """Return the instances at a client's address, except those that are known to belong to someone else."""
     keys = [key for key in catalog.groups.groups_at_address(origin.ip) if key not in claimed]
-    listed = [one for one in _list_instances(catalog, keys) if one.instance.ip == origin.ip]
+    listed = [one for one in list_instances(catalog, keys) if one.instance.ip == origin.ip]
     return [one for one in listed if not (origin.pod and one.instance.owner)]
 
 

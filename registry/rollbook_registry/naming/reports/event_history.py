@@ -110,7 +110,8 @@ class EventHistory:
     readers must not learn usernames.
     """
 
-    def __init__(self, capacity: int) -> None:
+    def __init__(self, capacity: int, started_at: float = 0.0) -> None:
+        self._started_at = started_at
         self._recent: deque[PastEvent] = deque(maxlen=min(capacity, MAX_RECENT_EVENTS))
         """The latest packed events across all services, oldest first."""
         self._packed: PackedLog[ServiceKey, PastEvent] = PackedLog(
@@ -147,7 +148,9 @@ class EventHistory:
         """
         service, key, reason = notice.service, InstanceKey(notice.key), notice.reason
         if reason in {EventReason.SETTINGS_CHANGED, EventReason.SETTINGS_DELETED}:
-            self.add_event(PastEvent(at, service, key, EventReason(reason), version, notice.by))
+            self.add_event(
+                PastEvent(at, service, key, EventReason(reason), version, notice.by, notice.action)
+            )
             return
         own = (e for e in self._pack_events().find_values(service, containing=key) if e.key == key)
         recent = takewhile(lambda e: at - e.at < NOTICE_INTERVAL and e.reason not in _ARRIVALS, own)
@@ -175,6 +178,18 @@ class EventHistory:
         """Yield the latest events across all services, newest first."""
         self._pack_events()
         return _show_events(reversed(self._recent), with_authors=with_authors)
+
+    def all_events(self, *, with_authors: bool = False) -> Iterator[PastEvent]:
+        """Yield all events in no particular order. The history can change between two events."""
+        events = (event for _, event in self._pack_events().iterate_items())
+        return _show_events(events, with_authors=with_authors)
+
+    def find_horizon(self, *, of_recent: bool) -> float:
+        """Return the time back to which `recent_events` or `all_events` reach, except for busy services."""
+        oldest = self._pack_events().find_last_evicted()
+        if of_recent and self._recent and len(self._recent) == self._recent.maxlen:
+            oldest = self._recent[0]
+        return oldest.at if oldest is not None else self._started_at
 
     def find_removed_instances(
         self, services: ServiceIndex, matches: Callable[[PastEvent], bool]

@@ -18,7 +18,7 @@ from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.configs.core.pod_health import PodHealthReport
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
-from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.replication.client_reports import ClientReport, UsageQuestion, UsageReport
 from rollbook_registry.replication.core.messages import (
     ClientAnswer,
     ClientRequest,
@@ -36,6 +36,8 @@ from rollbook_registry.replication.core.messages import (
     RejectionsRequest,
     SubscribersAnswer,
     SubscribersRequest,
+    UsageAnswer,
+    UsageRequest,
 )
 
 if TYPE_CHECKING:
@@ -53,6 +55,7 @@ Question = (
     | RejectionsRequest
     | NotifierRequest
     | NacosClientsRequest
+    | UsageRequest
 )
 Answer = (
     ConfigClientsAnswer
@@ -63,6 +66,7 @@ Answer = (
     | RejectionsAnswer
     | NotifierAnswer
     | NacosClientsAnswer
+    | UsageAnswer
 )
 Report = (
     ListeningReport
@@ -72,6 +76,7 @@ Report = (
     | PodHealthReport
     | RejectionReport
     | NacosClientReport
+    | UsageReport
     | str
 )
 
@@ -111,6 +116,7 @@ class ClientQueries:
         self.describe_deliveries: Callable[[], PodDeliveries] = PodDeliveries
         self.describe_pod_health: Callable[[list[str]], PodHealthReport] = lambda _: PodHealthReport()
         self.describe_nacos_clients: Callable[[], NacosClientReport] = NacosClientReport
+        self.describe_usage: Callable[[UsageQuestion], UsageReport] = lambda _: UsageReport()
         self.list_rejections: Callable[[], list[Rejection]] = list
         self.get_notification_failure: Callable[[], str] = str
 
@@ -155,6 +161,8 @@ class ClientQueries:
                 answer = PodHealthAnswer(n=n, report=self.describe_pod_health(uids))
             case NacosClientsRequest(n=n):
                 answer = NacosClientsAnswer(n=n, report=self.describe_nacos_clients())
+            case UsageRequest(n=n, question=question):
+                answer = UsageAnswer(n=n, report=self.describe_usage(question))
             case NotifierRequest(n=n):
                 answer = NotifierAnswer(n=n, report=self.get_notification_failure())
             case RejectionsRequest(n=n):

@@ -53,6 +53,8 @@ from rollbook_registry.replication.core.messages import (
     ReplicaRank,
     SubscribersAnswer,
     SubscribersRequest,
+    UsageAnswer,
+    UsageRequest,
     decode_peer_message,
 )
 from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
@@ -239,6 +241,7 @@ class DistroProtocol:
                 | RejectionsRequest()
                 | NotifierRequest()
                 | NacosClientsRequest()
+                | UsageRequest()
             ):
                 self.client_queries.handle_request(peer, message, now)
             case (
@@ -250,6 +253,7 @@ class DistroProtocol:
                 | RejectionsAnswer()
                 | NotifierAnswer()
                 | NacosClientsAnswer()
+                | UsageAnswer()
             ):
                 self.client_queries.handle_answer(peer, message)
             case RemovalRequest(registration=registration):

@@ -26,7 +26,7 @@ from rollbook_registry.discovery.outage_detection import OutageState
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
 from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
 from rollbook_registry.naming.reports.event_history import ChangeNotice
-from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.replication.client_reports import ClientReport, UsageQuestion, UsageReport
 
 PROTOCOL_VERSION: Final = 1
 """Peers may be one version ahead or behind, which allows rolling upgrades and rollbacks."""
@@ -414,6 +414,16 @@ class ClientAnswer(PeerMessage, frozen=True, kw_only=True, tag="clientreport"):
     report: ClientReport
 
 
+class UsageRequest(PeerMessage, frozen=True, kw_only=True, tag="usage"):
+    n: int
+    question: UsageQuestion
+
+
+class UsageAnswer(PeerMessage, frozen=True, kw_only=True, tag="usagereport"):
+    n: int
+    report: UsageReport
+
+
 AnyPeerMessage = (
     Hello
     | Refusal
@@ -447,6 +457,8 @@ AnyPeerMessage = (
     | SubscribersAnswer
     | ClientRequest
     | ClientAnswer
+    | UsageRequest
+    | UsageAnswer
 )
 
 

@@ -34,6 +34,7 @@ from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.permissions import check_is_administrator
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.naming.model.service_filter import any_service
 from rollbook_registry.replication.client_reports import collect_reports
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.usage import ServiceUsage
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener_reports import ConfigClientState, ListeningReport
     from rollbook_registry.configs.core.pod_health import PodHealthReport
@@ -92,7 +94,10 @@ async def collect_deliveries(center: ConfigCenter, replication: Replication | No
 class ConfigClientsApi:
     """Serves the client lists. The handlers' docstrings are published in ``/openapi.json``."""
 
-    def __init__(self, center: ConfigCenter, registry: Registry, replication: Replication | None) -> None:
+    def __init__(
+        self, center: ConfigCenter, registry: Registry, usage: ServiceUsage, replication: Replication | None
+    ) -> None:
+        self._usage = usage
         self._center = center
         self._registry = registry
         self._replication = replication
@@ -198,8 +203,16 @@ class ConfigClientsApi:
         key, size = build_config_key(values), values[CLIENTS_LISTED]
         await authorize_config_request(self._center, request, key, READ)
         await self._center.confirm_current()
+        if size:
+            await self._usage.refresh_index()
         reports = await self._collect_clients(key, size)
         found, clients = self._summarize_reports(key, reports, size)
+        access = request.service_access
+        can_read = (
+            access.make_live_filter(await request.authenticate()) if access is not None else any_service
+        )
+        for client, state in clients:
+            client.services = [service.name for service in state.services if can_read(service)]
         beta = self._center.catalog.find_record(VersionKey(key, BETA))
         targets = beta.rule.targets if beta is not None and beta.rule is not None and size else ()
         # A replica that does not report disconnects would not answer a question about pods either.

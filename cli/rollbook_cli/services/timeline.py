@@ -1,0 +1,169 @@
+"""Implements ``rollbook timeline``, and formats the suspects of an outage for ``rollbook describe``."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+from typing import TYPE_CHECKING, Final
+
+import click
+import msgspec
+
+from rollbook.model.configs import FORMAL
+from rollbook.net.http_client import config_url_path, make_scope_query
+from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.configs.changed_lines import format_changed_lines
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles, warn_of_unknown_namespace
+from rollbook_cli.output.formats import WIDE, format_time, output_option, print_result
+from rollbook_cli.subcommand_base import api_command
+from rollbook_common.api.timeline import CONFIG, SUSPECT_SECONDS, Timeline
+from rollbook_common.configs.secret_masking import guess_format
+from rollbook_common.program.tables import format_table, make_visible
+from rollbook_common.program.wording import format_count
+from rollbook_common.settings.declarations import option_type
+
+if TYPE_CHECKING:
+    from rollbook_cli.connection.api_client import ApiClient
+    from rollbook_common.api.outages import Outage
+    from rollbook_common.api.timeline import Horizon, Suspect, Suspects, TimelineEntry, TimelineRow
+
+MAX_DIFFS: Final = 5
+MAX_DIFF_LINES: Final = 10
+
+
+@api_command("timeline")
+@click.argument("service", type=SERVICE_NAME, required=False)
+@click.option("--all-namespaces", "-A", is_flag=True, help="Include all Rollbook namespaces.")
+@click.option("--author", help="Show only the changes that this user has made.")
+@click.option(
+    "--since", help="Start of the period, as an age such as 30m or a time such as 2027-01-31T14:00Z."
+)
+@click.option("--until", help="End of the period, in the same form as --since.")
+@click.option(
+    "--limit",
+    default=30,
+    show_default=True,
+    type=option_type(int, minimum=1, maximum=200),
+    help="Maximum number of rows to show.",
+)
+@output_option
+async def show_timeline(
+    api: ApiClient, limit: int, output: str, *, all_namespaces: bool, **filters: str | None
+) -> None:
+    """Show what has changed, newest first.
+
+    Lists configuration changes, instance events, overrides and splits. Related changes, such as those of one
+    rollout, share a row; use -o wide to expand them. With SERVICE, lists only its events and the
+    configuration changes that have reached its instances.
+
+    The last lines say how far back each kind of change goes. This command requires a registry (--at).
+    """
+    query = {name: text for name, text in filters.items() if text} | {"limit": str(limit)}
+    if not all_namespaces:
+        query["namespace"] = api.scope["namespace"]
+    try:
+        timeline = await api.get("/timeline", Timeline, query)
+    except RefusedError as error:
+        if error.code != "not_found":
+            raise
+        raise click.ClickException(
+            f"{api.url} is a sidecar or an older registry; try `rollbook events`"
+        ) from None
+    rows = [("NAMESPACE", "TIME (UTC)", "KIND", "NAME", "CHANGE", "BY", "NOTE")]
+    for row in timeline.rows:
+        if output == WIDE or len(row.entries) == 1:
+            rows += [_make_cells(entry, entry.name, _describe_action(entry)) for entry in row.entries]
+        else:
+            rows.append(_summarize(row))
+    titles = await fetch_titles(api) if all_namespaces else {}
+    table = format_table(add_title_column(rows, titles) if all_namespaces else [row[1:] for row in rows])
+    print_result(
+        output, msgspec.to_builtins(timeline), lambda: table if timeline.rows else "No changes found."
+    )
+    for horizon in timeline.horizons:
+        click.echo(make_visible(_describe_horizon(horizon)), err=True)
+    if timeline.silent_replicas:
+        click.echo(f"Warning: {_describe_silence(timeline.silent_replicas)}", err=True)
+    if timeline.next:
+        click.echo(f"There are older changes. To see them, add --until {timeline.next}", err=True)
+    elif not timeline.rows and not all_namespaces:
+        await warn_of_unknown_namespace(api)
+
+
+def _make_cells(entry: TimelineEntry, name: str, change: str) -> tuple[str, str, str, str, str, str, str]:
+    return entry.namespace, format_time(entry.at), entry.kind, name, change, entry.author, entry.note
+
+
+def _describe_action(entry: TimelineEntry) -> str:
+    action = entry.action.replace("_", " ")
+    if entry.kind != CONFIG:
+        return f"{entry.instance} {action}".strip()
+    return (
+        f"{action} (version {entry.version})"
+        if entry.gray == FORMAL
+        else f"gray release {entry.gray} {action}"
+    )
+
+
+def _summarize(row: TimelineRow) -> tuple[str, str, str, str, str, str, str]:
+    first, *others = dict.fromkeys(entry.name for entry in row.entries)
+    change = ", ".join(f"{count} {action.replace('_', ' ')}" for action, count in row.actions.items())
+    namespaces = ",".join(dict.fromkeys(entry.namespace for entry in row.entries))
+    newest = msgspec.structs.replace(row.entries[0], namespace=namespaces)
+    return _make_cells(newest, f"{first} and {len(others)} more" if others else first, change)
+
+
+def _describe_horizon(horizon: Horizon) -> str:
+    time = f"{format_time(horizon.since)} UTC"
+    if horizon.name:
+        return f"The history of {horizon.name} goes back only to {time}."
+    if horizon.kind == CONFIG:
+        return f"The changes to configurations that you can read are complete back to {time}."
+    return f"Instance events, overrides and splits go back only to {time}."
+
+
+def _describe_silence(replicas: list[int]) -> str:
+    return f"changes may be missing, because replica {', '.join(map(str, replicas))} did not respond"
+
+
+async def format_suspects(api: ApiClient, found: Suspects, outage: Outage) -> str:
+    """Describe the changes that preceded an outage, with their diffs and the commands that undo them."""
+    lines = [
+        "Its instances were watching these configurations. The timing is a lead, not proof of the cause."
+    ]
+    if not found.suspects:
+        lines = ["None found among the configurations that you can read."]
+    for number, suspect in enumerate(found.suspects):
+        entry = suspect.change
+        before = format_count(round(outage.since - entry.at), "second")
+        author, note = entry.author and f" by {entry.author}", entry.note and f": {entry.note}"
+        lines.append(
+            make_visible(f"{entry.name} {_describe_action(entry)} {before} before the outage{author}{note}")
+        )
+        if not suspect.is_current:
+            lines.append("  It has changed again since.")
+        if suspect.previous_version:
+            lines += await _fetch_diff(api, suspect) if number < MAX_DIFFS else []
+            scope = ["--namespace", entry.namespace, "--group", entry.group]
+            command = ["rollbook", "config", "rollback", entry.name, str(suspect.previous_version), *scope]
+            lines.append(f"  To roll back: {shlex.join(command)}")
+    if found.recorded_since > outage.since - SUSPECT_SECONDS:
+        lines.append(f"Changes before {format_time(found.recorded_since)} UTC were not tracked.")
+    if found.silent_replicas:
+        lines.append(f"Warning: {_describe_silence(found.silent_replicas)}.")
+    return "\n".join(lines)
+
+
+async def _fetch_diff(api: ApiClient, suspect: Suspect) -> list[str]:
+    entry = suspect.change
+    path, scope = f"{config_url_path(entry.name)}/history", make_scope_query(entry.config)
+    with contextlib.suppress(RefusedError):  # A deletion has no content.
+        old, new = [
+            await api.fetch_text(f"{path}/{n}", scope) for n in (suspect.previous_version, entry.version)
+        ]
+        config_type = guess_format(entry.config, new.headers.get("Config-Type", "text"))
+        lines = format_changed_lines(old.body, new.body, config_type)
+        hidden = len(lines) - MAX_DIFF_LINES
+        return lines[:MAX_DIFF_LINES] + [f"  ... and {format_count(hidden, 'more line')}"] * (hidden > 0)
+    return []

@@ -1,0 +1,120 @@
+"""The routes of the timeline, and of the changes that may have caused an outage."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from datetime import UTC, datetime
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import bad_value
+from rollbook.phrases import Phrase
+from rollbook_common.api.timeline import Suspects, Timeline
+from rollbook_common.settings.parsing import parse_duration
+from rollbook_registry.api.http.declarations import parameters
+from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.http.serving.service_access import find_service_filter
+from rollbook_registry.api.timeline import TimelineFilter
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.timeline import TimelineReader
+    from rollbook_registry.discovery.registry import Registry
+
+_TIME_FORMS: Final = "an age such as `30m`, a time such as `2027-01-31T14:00+08:00`, or a Unix timestamp"
+
+
+def parse_time(name: str, text: str) -> float:
+    """Convert one of the `_TIME_FORMS` to a Unix time. A time without an offset is in UTC."""
+    with contextlib.suppress(ValueError):
+        if 1e9 <= float(text) < 1e10:  # noqa: PLR2004  # the years 2001 to 2286
+            return float(text)
+    with contextlib.suppress(ValueError):
+        if text[-1:].isalpha():
+            return time.time() - (
+                24 * parse_duration(text[:-1] + "h") if text[-1] == "d" else parse_duration(text)
+            )
+    with contextlib.suppress(ValueError, OverflowError):
+        moment = datetime.fromisoformat(text)
+        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+    raise bad_value(name, text, Phrase("an age such as 30m, or a time such as 2027-01-31T14:00+08:00"))
+
+
+def _make_time_parameter(name: str, description: str, default: float) -> RouteParameter[float]:
+    return RouteParameter(
+        name=name,
+        description=f"{description} Accepts {_TIME_FORMS}.",
+        schema={"type": "string"},
+        parse_value=partial(parse_time, name),
+        default=default,
+        example="30m",
+    )
+
+
+def _make_text_parameter(name: str, description: str) -> RouteParameter[str]:
+    return RouteParameter(
+        name=name, description=description, schema={"type": "string"}, parse_value=str, default=""
+    )
+
+
+SINCE: Final = _make_time_parameter("since", "The start of the period.", 0.0)
+UNTIL: Final = _make_time_parameter("until", "The exclusive end of the period.", math.inf)
+SERVICE_NAME: Final = _make_text_parameter(
+    "service", "Selects a service's events, and the configuration changes that have reached its instances."
+)
+AUTHOR: Final = _make_text_parameter("author", "Selects the changes that one user has made.")
+ROWS: Final = parameters.make_integer_parameter(
+    "limit", 50, minimum=1, maximum=200, description="The maximum number of rows to return."
+)
+
+
+class TimelineApi:
+    def __init__(self, reader: TimelineReader, registry: Registry) -> None:
+        self._reader = reader
+        self._outages = registry.outages
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(
+                "GET",
+                "/timeline",
+                handler=self.read_timeline,
+                parameters=(parameters.NAMESPACE_FILTER, SERVICE_NAME, AUTHOR, SINCE, UNTIL, ROWS),
+                responses=(ResponseSpec(200, "One page of the timeline.", type=Timeline),),
+            ),
+            Route(
+                "GET",
+                "/services/{service}/suspects",
+                handler=self.list_suspects,
+                parameters=parameters.SERVICE_PARAMETERS,
+                responses=(ResponseSpec(200, "The changes that preceded the outage.", type=Suspects),),
+            ),
+        ]
+
+    async def read_timeline(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List configuration changes, instance events, overrides, and splits in one timeline.
+
+        The timeline contains only what the client can read. Related entries form one row.
+        """
+        viewer, can_read = await request.authenticate(), await find_service_filter(request)
+        namespace = values[parameters.NAMESPACE_FILTER] or ""
+        wanted = TimelineFilter(namespace, values[SERVICE_NAME], values[AUTHOR], values[SINCE], values[UNTIL])
+        return make_json_response(
+            await self._reader.read_timeline(viewer, can_read, wanted, limit=values[ROWS])
+        )
+
+    async def list_suspects(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the configuration changes that reached a service shortly before it went down.
+
+        The list contains only the configurations that the client can read.
+        """
+        key, viewer = parameters.build_service_key(values), await request.authenticate()
+        outage = self._outages.find_outage(key)
+        found = await self._reader.find_suspects(viewer, [outage] if outage is not None else [])
+        return make_json_response(found.get(key) or Suspects())

@@ -1,0 +1,354 @@
+"""Merges the histories of configurations and the events of services into one timeline.
+
+There is no separate store. Each page scans the existing histories in small steps, keeps the newest entries,
+and groups them into bursts. The histories reach back to different times, so every page reports how far.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import math
+import time
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.errors import Problem
+from rollbook_common.api.timeline import (
+    CONFIG,
+    SERVICE,
+    SUSPECT_SECONDS,
+    Horizon,
+    Suspect,
+    Suspects,
+    Timeline,
+    TimelineEntry,
+    TimelineRow,
+)
+from rollbook_common.program.pacing import paced
+from rollbook_registry.auth.audit import can_see_authors
+from rollbook_registry.auth.core.identity import format_author
+from rollbook_registry.configs.core.history_retention import MIN_HISTORY_AGE
+from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.reports.event_history import ADDRESS_AUTHOR_PREFIX, MAX_EVENTS_PER_SERVICE
+from rollbook_registry.replication.client_reports import UsageQuestion
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterable, Sequence
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.api.outages import Outage
+    from rollbook_registry.api.usage import ServiceUsage
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.configs.core.records import ConfigRecord
+    from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
+    from rollbook_registry.naming.reports.event_history import PastEvent
+    from rollbook_registry.replication.client_reports import ReachedService
+    from rollbook_registry.replication.replicator import Replication
+
+MAX_ENTRIES: Final = 1000
+"""The maximum number of entries on one page. A longer burst continues on the next page."""
+MAX_HORIZONS: Final = 20
+MAX_SUSPECTS: Final = 100
+
+BURST_GAP: Final = 120.0
+"""The longest pause within a burst, in seconds. A rollout pauses while each application starts."""
+UNEXPLAINED_BURST_GAP: Final = 5.0
+"""The pause for publishes without a note, which are related only if a command or a script made them."""
+
+_ACTIONS: Final = {
+    "instance.offline": "offline",
+    "instance.online": "online",
+    "split.set": "split_changed",
+    "split.clear": "split_removed",
+}
+"""The audited actions that say more about an event than its reason does."""
+_ROLLOUT_ACTIONS: Final = frozenset(
+    reason.value
+    for reason in (
+        EventReason.REGISTERED,
+        EventReason.UPDATED,
+        EventReason.ATTACHED,
+        EventReason.APPLICATION_UP,
+        EventReason.SUPERSEDED,
+        EventReason.POD_CLOSED,
+        EventReason.DEREGISTERED,
+        EventReason.RELEASED,
+    )
+)
+"""The events of an ordinary rollout. Failures never join them in a burst, where they would be overlooked."""
+
+
+class TimelineFilter(NamedTuple):
+    """Selects entries. ``service`` also selects the configuration changes that have reached that service.
+
+    Attributes:
+        until: The exclusive end of the period, as a Unix time.
+        only_recent: Whether to read only the latest few hundred events, which is much faster.
+    """
+
+    namespace: str = ""
+    service: str = ""
+    author: str = ""
+    since: float = 0.0
+    until: float = math.inf
+    only_recent: bool = False
+
+
+class _Newest:
+    """Keeps the newest entries that match a filter. Older entries than ``floor`` are of no interest."""
+
+    def __init__(self, wanted: TimelineFilter) -> None:
+        self._wanted = wanted
+        self._heap: list[tuple[float, int, TimelineEntry]] = []
+        self._count = 0
+        self.floor = wanted.since
+
+    def covers(self, at: float) -> bool:
+        return self.floor <= at < self._wanted.until
+
+    def add(self, entry: TimelineEntry) -> None:
+        if self._wanted.author.lower() in {"", entry.author.lower()}:
+            self._count += 1
+            heapq.heappush(self._heap, (entry.at, self._count, entry))
+            if len(self._heap) > MAX_ENTRIES:
+                self.floor = heapq.heappop(self._heap)[0]
+
+    def list_entries(self) -> tuple[list[TimelineEntry], bool]:
+        """Return the entries, newest first, and whether there are older ones."""
+        entries, has_more = (
+            [entry for *_, entry in sorted(self._heap, reverse=True)],
+            self._count > MAX_ENTRIES,
+        )
+        # A page must not end between two entries that have the same time.
+        return [entry for entry in entries if not has_more or entry.at > self.floor] or entries, has_more
+
+
+class TimelineReader:
+    def __init__(
+        self, registry: Registry, configs: ConfigCenter, usage: ServiceUsage, replication: Replication | None
+    ) -> None:
+        self._history = registry.history
+        self._configs = configs
+        self._usage = usage
+        self._replication = replication
+
+    async def read_timeline(
+        self, viewer: ClientIdentity, can_read: ServiceFilter, wanted: TimelineFilter, *, limit: int
+    ) -> Timeline:
+        """Return up to ``limit`` rows of what the viewer can read."""
+        newest, timeline = _Newest(wanted), Timeline()
+        horizons = await self._add_events(newest, wanted, can_read, with_authors=can_see_authors(viewer))
+        if self._configs.enabled:
+            since, reached = time.time() - MIN_HISTORY_AGE, None
+            if wanted.service:
+                usage = await self._usage.ask_replicas(
+                    self._replication, UsageQuestion(reached=[wanted.service])
+                )
+                since, timeline.silent_replicas = usage.recorded_since, usage.silent_replicas
+                reached = [r for r in usage.reached if wanted.namespace in {"", r.service.namespace}]
+                reached = [r for r in reached if can_read(r.service)]
+            try:
+                horizons += [
+                    Horizon(kind=CONFIG, since=since),
+                    *await self._add_changes(newest, viewer, wanted, reached),
+                ]
+            except Problem:  # The records are being reloaded, which must not hide the events.
+                horizons.append(Horizon(kind=CONFIG, since=time.time()))
+        entries, has_more = newest.list_entries()
+        timeline.rows, used = group_bursts(entries, limit)
+        if has_more or used < len(entries):
+            timeline.next = repr(entries[used - 1].at)
+        general = {horizon.kind: horizon for horizon in horizons if not horizon.name}
+        start = float(timeline.next or wanted.since)
+        shorter = [h for h in horizons if h.name and h.since > max(start, general[h.kind].since)]
+        timeline.horizons = [*general.values(), *heapq.nlargest(MAX_HORIZONS, shorter, key=lambda h: h.since)]
+        return timeline
+
+    async def _add_events(
+        self, newest: _Newest, wanted: TimelineFilter, can_read: ServiceFilter, *, with_authors: bool
+    ) -> list[Horizon]:
+        history = self._history
+        read = history.recent_events if wanted.only_recent else history.all_events
+        counts: Counter[ServiceKey] = Counter()
+        oldest: dict[ServiceKey, float] = {}
+        events = read(with_authors=with_authors)
+        async for event in paced(list(events) if wanted.only_recent else events):
+            service = event.service
+            if (
+                wanted.namespace in {"", service.namespace}
+                and wanted.service in {"", service.name}
+                and can_read(service)
+            ):
+                counts[service] += 1
+                oldest[service] = min(event.at, oldest.get(service, math.inf))
+                if newest.covers(event.at):
+                    newest.add(_describe_event(event))
+        full = [service for service, count in counts.items() if count >= MAX_EVENTS_PER_SERVICE]
+        return [
+            Horizon(kind=SERVICE, since=history.find_horizon(of_recent=wanted.only_recent)),
+            *(
+                Horizon(kind=SERVICE, since=oldest[key], name=key.name)
+                for key in full
+                if not wanted.only_recent
+            ),
+        ]
+
+    async def _add_changes(
+        self,
+        newest: _Newest,
+        viewer: ClientIdentity,
+        wanted: TimelineFilter,
+        reached: list[ReachedService] | None,
+    ) -> list[Horizon]:
+        catalog, horizons = self._configs.catalog, []
+        periods = _merge_periods(reached or ())
+        # Newer configurations tend to come last, so starting there raises the floor early.
+        async for key in paced(reversed(catalog.list_keys() if reached is None else list(periods))):
+            if reached is None and wanted.namespace not in {"", key.namespace}:
+                continue
+            first, last = periods.get(key, (0.0, math.inf))
+            for gray, record in catalog.list_records(key):
+                if record.changed_at < newest.floor or not self._configs.access.can_read(viewer, key):
+                    continue
+                versions = [record, *catalog.history(VersionKey(key, gray))]
+                if versions[-1].version > 1 and gray == FORMAL:
+                    horizons.append(Horizon(kind=CONFIG, since=versions[-1].changed_at, name=key.data_id))
+                for version in versions:
+                    if newest.covers(version.changed_at) and first <= version.changed_at <= last:
+                        newest.add(self._describe_change(VersionKey(key, gray), version, viewer))
+        return horizons
+
+    def _describe_change(
+        self, key: VersionKey, record: ConfigRecord, viewer: ClientIdentity
+    ) -> TimelineEntry:
+        shown = self._configs.present_record(record, viewer)
+        return TimelineEntry(
+            at=record.changed_at,
+            kind=CONFIG,
+            namespace=key.config.namespace,
+            group=key.config.group,
+            name=key.config.data_id,
+            action="deleted"
+            if record.is_deleted
+            else "rolled_back"
+            if record.restored_version
+            else "published",
+            author=record.source or format_author(shown.changed_by) or shown.changed_ip,
+            note=record.note,
+            version=record.version,
+            gray=key.gray,
+        )
+
+    async def find_burst(
+        self, viewer: ClientIdentity, key: ConfigKey, version: int, namespace: str
+    ) -> list[TimelineEntry]:
+        """Return the changes in the burst that includes one version, even if a page shows only a part."""
+        catalog = self._configs.catalog
+        versions = [catalog.find_record(VersionKey(key)), *catalog.history(VersionKey(key))]
+        record = next((each for each in versions if each is not None and each.version == version), None)
+        if record is None:
+            return []
+        member = self._describe_change(VersionKey(key), record, viewer)
+        wanted = TimelineFilter(namespace, author=member.author, until=member.at + SUSPECT_SECONDS)
+        await self._add_changes(newest := _Newest(wanted), viewer, wanted, None)
+        rows, _ = group_bursts(newest.list_entries()[0], MAX_ENTRIES)
+        return next((row.entries for row in rows if member in row.entries), [])
+
+    async def find_suspects(
+        self, viewer: ClientIdentity, outages: Sequence[Outage]
+    ) -> dict[ServiceKey, Suspects]:
+        """Return the configuration changes that reached each service shortly before it went down."""
+        if not outages or not self._configs.enabled:
+            return {}
+        question = UsageQuestion(reached=[outage.service for outage in outages])
+        usage, found = await self._usage.ask_replicas(self._replication, question), {}
+        for outage in outages:
+            suspects = []
+            async for key, (first, last) in paced(
+                _merge_periods(r for r in usage.reached if r.service == outage.key).items()
+            ):
+                period = max(first, outage.since - SUSPECT_SECONDS), min(last, outage.since)
+                with contextlib.suppress(Problem):  # The records may be being reloaded.
+                    suspects += self._list_suspects(viewer, key, *period)
+            found[outage.key] = Suspects(
+                suspects=heapq.nlargest(MAX_SUSPECTS, suspects, key=lambda suspect: suspect.change.at),
+                recorded_since=usage.recorded_since,
+                silent_replicas=usage.silent_replicas,
+            )
+        return found
+
+    def _list_suspects(
+        self, viewer: ClientIdentity, key: ConfigKey, first: float, last: float
+    ) -> list[Suspect]:
+        """Return the last change in a period to the regular version, and to each gray release."""
+        catalog, suspects = self._configs.catalog, []
+        for gray, record in catalog.list_records(key) if self._configs.access.can_read(viewer, key) else ():
+            versions = [
+                each for each in (record, *catalog.history(VersionKey(key, gray))) if each.changed_at <= last
+            ]
+            if versions and versions[0].changed_at >= first:
+                has_previous = gray == FORMAL and len(versions) > 1 and not versions[1].is_deleted
+                suspects.append(
+                    Suspect(
+                        change=self._describe_change(VersionKey(key, gray), versions[0], viewer),
+                        previous_version=versions[1].version if has_previous else 0,
+                        is_current=versions[0] is record,
+                    )
+                )
+        return suspects
+
+
+def group_bursts(entries: Sequence[TimelineEntry], limit: int) -> tuple[list[TimelineRow], int]:
+    """Group entries, which are sorted newest first, into ``limit`` rows. Also return how many were used."""
+    rows: list[TimelineRow] = []
+    open_rows: dict[Hashable, TimelineRow] = {}
+    for used, entry in enumerate(entries):
+        if entry.kind == CONFIG:
+            burst: Hashable = (entry.author, entry.action, entry.note, entry.gray == FORMAL)
+        else:
+            burst = (
+                entry.service,
+                entry.author,
+                entry.action if entry.action not in _ROLLOUT_ACTIONS else "",
+            )
+        gap = (
+            UNEXPLAINED_BURST_GAP
+            if entry.kind == CONFIG and entry.action != "deleted" and not entry.note
+            else BURST_GAP
+        )
+        row = open_rows.get(burst)
+        if row is None or row.entries[-1].at - entry.at > gap:
+            if len(rows) >= limit and entry.at < entries[used - 1].at:
+                return rows, used
+            row = open_rows[burst] = TimelineRow(entries=[], actions={})
+            rows.append(row)
+        row.entries.append(entry)
+        row.actions[entry.action] = row.actions.get(entry.action, 0) + 1
+    return rows, len(entries)
+
+
+def _merge_periods(reached: Iterable[ReachedService]) -> dict[ConfigKey, tuple[float, float]]:
+    periods: dict[ConfigKey, tuple[float, float]] = {}
+    for _, config, first, last in reached:
+        known_first, known_last = periods.get(config, (first, last))
+        periods[config] = min(first, known_first), max(last, known_last)
+    return periods
+
+
+def _describe_event(event: PastEvent) -> TimelineEntry:
+    namespace, group, name = event.service
+    return TimelineEntry(
+        at=event.at,
+        kind=SERVICE,
+        namespace=namespace,
+        group=group,
+        name=name,
+        action=_ACTIONS.get(event.action, event.reason.value),
+        author=event.by.removeprefix(ADDRESS_AUTHOR_PREFIX),
+        instance=event.key,
+    )

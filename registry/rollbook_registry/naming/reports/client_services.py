@@ -1,0 +1,94 @@
+"""Finds the services to which a client belongs, even if it has not registered them on the same connection.
+
+A Nacos application uses one connection for its instances and another for its configurations, and Nacos 1.x
+has no connections at all. Such a client is matched with the instances at its address, or with the instances
+that were registered from its address, as in Docker.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from rollbook_registry.naming.model.merge import group_key
+from rollbook_registry.naming.reports.client_health import find_own_groups, list_instances
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
+    from rollbook_registry.naming.catalog import Catalog
+    from rollbook_registry.naming.model.merge import GroupKey
+    from rollbook_registry.naming.reports.client_health import ClientOrigin
+
+    RemoteRegistrations = Mapping[str, list[GroupKey]]
+
+MAX_SERVICES: Final = 100
+"""An address with more services than this is a gateway, and says nothing about a client."""
+_MAX_INSTANCES: Final = 1000
+_LAST_WORD: Final = re.compile(r"[.-]?[^.-]*\Z")
+
+
+def index_remote_registrations(catalog: Catalog) -> Steps[RemoteRegistrations]:
+    """Find the instances that were registered from another address than their own, by that address."""
+    found: dict[str, list[GroupKey]] = {}
+    for lease in list(catalog.leases.by_id.values()):
+        for ref, entry in list(lease.entries.items()) if lease.kind.is_nacos_or_http else ():
+            if (address := entry.registrant.rpartition(" ")[2]) not in {"", ref.ip}:
+                found.setdefault(address, []).append(group_key(ref))
+        yield
+    return found
+
+
+class ClientServices:
+    """Looks up the services of several clients. It caches what it finds, so use it for only one report."""
+
+    def __init__(self, catalog: Catalog, remote: RemoteRegistrations | None = None) -> None:
+        self._catalog = catalog
+        self._remote = remote or {}
+        self._by_address: dict[str, dict[str, set[ServiceKey]]] = {}
+
+    def find_services(
+        self, origin: ClientOrigin, names: Iterable[str], *, if_unsure: bool
+    ) -> set[ServiceKey]:
+        """Return the services of a client.
+
+        Args:
+            names: The client's name and its data IDs. If several applications share the client's address,
+                these select one of them, as ``orders-dev.yml`` selects ``orders``.
+            if_unsure: Whether to return all applications at the address if the names select none.
+        """
+        if origin.pod or origin.lease:
+            own = list_instances(self._catalog, find_own_groups(self._catalog, origin))
+            if own:
+                return {one.service for one in own}
+        applications = self._find_applications(origin.ip)
+        found: set[ServiceKey] = set()
+        for name in names if applications else ():
+            while name and name not in applications:
+                name = _LAST_WORD.sub("", name, count=1)  # noqa: PLW2901
+            found |= applications.get(name, set()) if name else set()
+        everything = applications.get("", set())
+        is_unambiguous = all(services == everything for services in applications.values())
+        return found or (
+            everything if is_unambiguous or (if_unsure and len(everything) <= MAX_SERVICES) else set()
+        )
+
+    def _find_applications(self, ip: str) -> dict[str, set[ServiceKey]]:
+        """Map the name of each service at an address to the services of its port, and "" to all services.
+
+        Dubbo registers one port for its application and for each of its interfaces.
+        """
+        if ip not in self._by_address:
+            local = list_instances(self._catalog, self._catalog.groups.groups_at_address(ip)[:_MAX_INSTANCES])
+            listed = [one for one in local if one.instance.ip == ip]
+            listed = listed or list_instances(self._catalog, self._remote.get(ip, [])[:_MAX_INSTANCES])
+            ports: dict[tuple[str, int], set[ServiceKey]] = {}
+            for one in listed:
+                ports.setdefault((one.instance.ip, one.instance.port), set()).add(one.service)
+            applications = self._by_address[ip] = {}
+            for services in ports.values():
+                for name in ("", *(service.name for service in services)):
+                    applications.setdefault(name, set()).update(services)
+        return self._by_address[ip]
