@@ -124,6 +124,7 @@ nav:
       - guides/repair-storage.md
   - Troubleshooting:
       - troubleshooting/index.md
+      - troubleshooting/incidents.md
       - troubleshooting/services.md
       - troubleshooting/calls.md
       - troubleshooting/configurations.md

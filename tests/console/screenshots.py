@@ -130,6 +130,7 @@ SHOP = (
     Shot("overview", "/"),
     Shot("overview-anonymous", "/", ""),
     Shot("overview-switcher", "/console?namespace=staging", "ann", open_switcher),
+    Shot("timeline", "/console/timeline"),
     Shot("services", "/console/services"),
     Shot("services-focus", "/console/services", "root", focus_by_keyboard),
     Shot("services-unhealthy", "/console/services?health=unhealthy&sort=unhealthy"),

@@ -46,7 +46,7 @@ async def test_one_user_proposes_and_another_publishes_only_what_they_saw(start,
     await bob.goto(f"{registry.url}/console/configs")
     await bob.get_by_role("row").filter(has_text="proposal pending").get_by_role("link").click()
     await bob.get_by_role("link", name="View proposal").click()
-    await bob.get_by_text("by user:ann").wait_for()
+    await bob.get_by_text("by ann").wait_for()
     await expect(bob.locator(".pairs")).to_contain_text("Raise <a>")
     await expect(bob.locator(".diff .added")).to_have_text("+a: 2")
 
@@ -60,8 +60,8 @@ async def test_one_user_proposes_and_another_publishes_only_what_they_saw(start,
 
     await bob.get_by_role("button", name="Publish").click()
     await bob.get_by_text("Published app.yaml.").wait_for()
-    await expect(bob.locator("#config")).to_contain_text("by user:bob")
-    await expect(bob.locator("#config .pairs div")).to_contain_text(["Raise <a>", "user:ann"])
+    await expect(bob.locator("#config")).to_contain_text("by bob")
+    await expect(bob.locator("#config .pairs div")).to_contain_text(["Raise <a>", "ann"])
     await expect(bob.get_by_role("link", name="View proposal")).to_have_count(0)
     assert find_version(registry).content == b"a: 3\n"
 
@@ -75,6 +75,7 @@ async def test_a_percentage_selects_clients_whose_health_is_then_shown(start, pa
     async with watching_clients(registry, ips) as clients:
         await page.goto(registry.url + APP)
         await page.get_by_role("link", name="Start gray release").click()
+        await expect(page.locator("#gray")).to_have_attribute("open", "")
         await page.get_by_label("Select a percentage of the clients").fill("20")
         await review(page, "a: 2\n")
         await page.get_by_text("Selected 2 of 10 clients (20%) at 2 addresses.").wait_for()

@@ -119,7 +119,7 @@ def _check_patterns(patterns: tuple[str, ...], found: dict[str, ConfigKey]) -> N
     for pattern in patterns:
         if not any(compile_wildcards(pattern)(key.data_id) for key in found.values()):
             raise click.ClickException(
-                f"nothing was published, because no configuration named {pattern} contains OLD"
+                f"nothing was published, because {pattern} does not exist or lacks the string"
             )
 
 

@@ -33,6 +33,7 @@ class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):
     author: str = ""
     note: str = ""
     version: int = 0
+    restored_version: int = 0
     gray: str = FORMAL
     instance: str = ""
 

@@ -241,6 +241,7 @@ class TimelineReader:
             author=record.source or format_author(shown.changed_by) or shown.changed_ip,
             note=record.note,
             version=record.version,
+            restored_version=record.restored_version,
             gray=key.gray,
         )
 

@@ -456,7 +456,7 @@ form(
 PAGE = {"headers": {"Accept": "text/html"}}
 http("GET /console", "loading the console", **PAGE)
 http("GET /console/roles", **PAGE)
-http(["GET /console{,/services,/nodes,/namespaces,/users,/account,/configs,/new-service}"], **PAGE)
+http(["GET /console{,/services,/nodes,/namespaces,/users,/account,/configs,/timeline,/new-service}"], **PAGE)
 http(["GET /", "GET /console/static/{name}"], expected=HANDLED, **PAGE)
 http(["GET /console/nodes/{node}", "GET /console/clients/{ip}"], expected=HANDLED, **PAGE)
 http("GET /console/services/{namespace}/{group}/{service}", query={"q": "eu"}, **PAGE)

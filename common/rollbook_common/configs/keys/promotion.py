@@ -77,13 +77,22 @@ def find_differences(comparison: Comparison, name: str, profile: str) -> list[Pa
         for pair in comparison.differences
         if any(map(is_named, [pair] if is_value else pair.list_ancestry()))
     ]
-    if not found and comparison.summarize(source or Key()) != comparison.summarize(target or Key()):
+    if found:
+        return found
+    involved = {
+        key
+        for pair in comparison.differences
+        for side in filter(None, (pair.source, pair.target))
+        for key in ([key for _, key in side.iter_values()] if pair.is_whole else [side])
+    }
+    is_equal = comparison.summarize(source or Key()) == comparison.summarize(target or Key())
+    if not is_equal or source in involved or target in involved:
         raise Problem(
             "bad_value",
             f"{name} belongs to a list item that only one side has, or that has another index on each side; "
             "list the differences, and name the key as it is listed",
         )
-    return found
+    return []
 
 
 def _resolve_name(root: Key | None, name: str) -> str:

@@ -14,6 +14,7 @@ from rollbook.phrases import gettext_noop
 from rollbook_common.api.timeline import CONFIG
 from rollbook_registry.console.text.translation import format_quantity, gettext, translate
 from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -122,7 +123,9 @@ def describe_entry(entry: TimelineEntry) -> str:
         return gettext("gray release %(gray)s was published", gray=entry.gray)
     if entry.action == "published":
         return gettext("was published as version %(version)s", version=entry.version)
-    return gettext("was deleted") if entry.action == "deleted" else gettext("was rolled back")
+    if entry.action == "deleted":
+        return gettext("was deleted")
+    return gettext("was rolled back to version %(restored_version)s", restored_version=entry.restored_version)
 
 
 def describe_burst(row: TimelineRow) -> str:
@@ -136,7 +139,14 @@ def describe_burst(row: TimelineRow) -> str:
         format_quantity(len({entry.instance for entry in row.entries}), "instance") if first.instance else ""
     )
     if len(row.actions) > 1:
-        return gettext("%(instances)s started, changed, or stopped", instances=count)
+        added = row.actions.get(EventReason.REGISTERED, 0)
+        removed = len({entry.instance for entry in row.entries if entry.action in REMOVAL_REASONS})
+        return gettext(
+            "%(instances)s changed: %(added)s registered, %(removed)s removed",
+            instances=count,
+            added=added,
+            removed=removed,
+        )
     return f"{count} {_describe_action(first.action, has_author=bool(first.author))}"
 
 

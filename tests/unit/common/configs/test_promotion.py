@@ -124,6 +124,7 @@ def test_a_key_goes_into_the_document_of_its_profile():
         ("b: 1\n", "a: &x 1\nb: *x\n", "a", "would not be valid"),
         ("b: 1\n", "a: 1\nb: 1\n---\na: 2\n", "a", "leave a with"),
         ("r: [{id: a, u: 1}]", "r: []", "r[id=a].u", "only one side has"),
+        ("r: [{to: n, max: 1}, {to: a, max: 2}]", "r: [{to: a, max: 1}]", "r[0].max", "another index"),
         ("r: [x, a, b]", "r: [a, b, c, d]", "r[1]", "another index"),
         ("r: [a, b]", "r: [b, a]", "r", "the order of a list"),
     ],

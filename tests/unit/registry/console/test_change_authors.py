@@ -104,7 +104,7 @@ async def test_without_authentication_the_author_is_an_address(start):
     _, body, _ = await registry.request("GET", "/services/orders/events")
     assert [event.get("by") for event in body["events"]] == ["a client at 127.0.0.1", None]
     async with visitor(registry) as person:
-        assert "taken offline by a client at 127.0.0.1" in await person.open("/console")
+        assert "taken offline by 127.0.0.1" in await person.open("/console")
 
 
 def test_a_notice_names_only_the_event_that_it_belongs_to():

@@ -74,7 +74,7 @@ async def test_each_decision_is_offered_to_the_right_people_and_audited(registry
         ("bob", "config.publish", "success", "ann"),
     ]
     await registry.request("PUT", "/configs/app.yaml", data=b"a: 3", token=registry.root)
-    assert (await eve.open(APP)).count("user:bob <small>proposed by user:ann") == 1
+    assert (await eve.open(APP)).count("bob <small>proposed by ann") == 1
 
 
 async def test_a_proposer_cannot_publish_and_a_reader_cannot_propose(registry, team):

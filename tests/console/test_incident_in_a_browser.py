@@ -1,0 +1,62 @@
+"""Finding and undoing the cause of an outage among 30 services."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.async_api import expect
+from tests.support.console.incident import COMMON, PASSWORD, SETTINGS, replay_incident
+from tests.support.console.page_checks import find_faults
+
+from rollbook.model.configs import make_config_key
+
+
+def read(registry, name):
+    return registry.server.configs.catalog.find_config(
+        make_config_key(name, namespace="prod")
+    ).content.decode()
+
+
+@pytest.mark.parametrize(("locale", "scheme"), [("en", "light"), ("zh-CN", "dark")])
+async def test_the_rollback_is_two_clicks_from_the_overview(start, browser, tmp_path, locale, scheme):
+    registry = await start(**SETTINGS)
+    page = await browser.new_page(locale=locale, color_scheme=scheme)
+
+    async def check(name):
+        for width in (390, 1280):
+            await page.set_viewport_size({"width": width, "height": 800})
+            await page.screenshot(path=tmp_path / f"{name}-{width}.png")
+            assert await find_faults(page) == []
+
+    async with replay_incident(registry):
+        await page.goto(f"{registry.url}/console?namespace=prod")
+        await check("overview")
+        rotation = page.locator("#changes details", has_text="Rotate the password")
+        await expect(page.locator(".suspects li")).to_have_count(1)
+        for answer in (
+            page.locator(".suspects li", has_text="common.yml"),
+            page.locator(".callers").get_by_role("link", name="checkout"),
+            page.locator("#changes li", has_text="Tune the pool"),
+            rotation,
+        ):
+            await expect(answer).to_be_in_viewport(ratio=1)
+
+        await page.locator(".suspects .button").click()
+        await expect(page.locator(".banner.ns-production")).to_contain_text("prod")
+        await expect(page.locator(".diff .added")).to_contain_text("max-active: 20")
+        await check("rollback")
+        await page.locator("main form button.primary").click()
+        await page.wait_for_url("**/common.yml")
+        assert read(registry, "common.yml") == COMMON
+        await page.locator("#clients").evaluate("section => section.scrollIntoView()")
+        await check("clients")
+
+        await page.goto(f"{registry.url}/console/timeline")
+        rotation = page.locator("details", has_text="Rotate the password")
+        await rotation.locator("summary").press("Enter")
+        await expect(rotation.locator("li")).to_have_count(22)
+        await check("timeline")
+        await rotation.locator(".button").click()
+        await check("undo")
+        await page.locator("button.primary").click()
+        await expect(page.locator("#outcomes .state.good")).to_have_count(22)
+        assert read(registry, "checkout.yml") == PASSWORD
