@@ -64,7 +64,10 @@ async def test_a_day_of_work(registry, browser, tmp_path, locale, compare, histo
     assert read(registry) == other
 
     await page.goto(f"{registry.url}/console/configs/compare?from={TEST}&to={PROD}")
-    assert await page.locator(".keys code").all_inner_texts() == ["spring.redis.timeout", "3s"] * 2
+    assert await page.locator(".keys").last.locator("code").all_inner_texts() == [
+        "spring.redis.timeout",
+        "3s",
+    ]
     await check("namespaces")
     await page.get_by_role("link", name="stock.yaml").click()
     assert await page.locator(".diff .removed, .diff .added").all_inner_texts() == ["-    timeout: 3s\n"]

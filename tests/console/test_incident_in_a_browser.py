@@ -31,16 +31,17 @@ async def test_the_rollback_is_two_clicks_from_the_overview(start, browser, tmp_
         await page.goto(f"{registry.url}/console?namespace=prod")
         await check("overview")
         rotation = page.locator("#changes details", has_text="Rotate the password")
-        await expect(page.locator(".suspects li")).to_have_count(1)
+        await expect(page.locator(".suspects li").first).to_contain_text("Tune the pool")
+        await expect(page.locator(".suspects")).not_to_contain_text("gateway.yml")
         for answer in (
-            page.locator(".suspects li", has_text="common.yml"),
+            page.locator(".suspects li").first,
             page.locator(".callers").get_by_role("link", name="checkout"),
             page.locator("#changes li", has_text="Tune the pool"),
             rotation,
         ):
             await expect(answer).to_be_in_viewport(ratio=1)
 
-        await page.locator(".suspects .button").click()
+        await page.locator(".suspects .button").first.click()
         await expect(page.locator(".banner.ns-production")).to_contain_text("prod")
         await expect(page.locator(".diff .added")).to_contain_text("max-active: 20")
         await check("rollback")

@@ -91,7 +91,9 @@ async def fetch_client_report(api: ApiClient, data_id: str) -> tuple[dict[str, A
             config_delivery.DELIVERED if client.current else config_delivery.OUTDATED
         )
     has_reasons = any(c.reason for c in found.clients)
-    rows = [("CLIENT", "ADDRESS", "PROTOCOL", "CONTENT", "SINCE (UTC)", "REASON" if has_reasons else "")]
+    rows: list[tuple[str, ...]] = [
+        ("CLIENT", "ADDRESS", "PROTOCOL", "CONTENT", "SINCE (UTC)", "REASON" if has_reasons else "")
+    ]
     rows += [
         (
             c.name,
@@ -103,6 +105,9 @@ async def fetch_client_report(api: ApiClient, data_id: str) -> tuple[dict[str, A
         )
         for c in found.clients
     ]
+    if any(c.services for c in found.clients):
+        services = ["SERVICE", *(",".join(c.services[:1]) for c in found.clients)]
+        rows = [(*row[:-1], service, row[-1]) for row, service in zip(rows, services, strict=True)]
     verb = "is" if 1 in {delivered, found.total} else "are"
     verdict = (
         f"{delivered:,} of {format_count(found.total, 'client')} {verb} up to date."

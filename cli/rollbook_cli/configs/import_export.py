@@ -211,8 +211,8 @@ async def import_configs(
     An existing configuration is overwritten unless you pass --skip-existing. A type in the metadata replaces
     the stored type, but a type inferred from the file's extension does not.
 
-    If you import an export into the namespace that it came from, and that would undo a later change, nothing
-    is published. See --if-changed.
+    If importing into the original namespace would undo a change made after the export, nothing is published.
+    Use --if-changed to skip or overwrite the affected configurations.
 
     A file that is corrupt or larger than 1 MiB aborts the import, unless you pass --skip-unreadable. Files
     such as README.md, .DS_Store and .git are ignored.
@@ -354,7 +354,7 @@ async def _plan_imports(
 async def _exclude_outdated(
     api: ApiClient, planned: list[_PlannedImport], origins: dict[str, str], *, skips: bool
 ) -> list[_PlannedImport]:
-    """Stop, or return the remaining imports, if some would undo a change that was made after the export."""
+    """Skip imports that would undo a change made after the export. Abort instead if ``skips`` is false."""
     current, outdated = [], []
     for item in track_progress(planned, "Checking for later changes"):
         key = _locate(api, item.config)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 @click.argument("patterns", metavar="[DATAID]...", nargs=-1)
 @click.option("--all-namespaces", "-A", is_flag=True, help="Replace in all Rollbook namespaces.")
 @click.option("--yes", "-y", is_flag=True, help="Publish without asking for confirmation.")
-@click.option("--force", is_flag=True, help="Publish even if NEW would not be read as written.")
+@click.option("--force", is_flag=True, help="Publish despite warnings about syntax, quoting or keys.")
 @dry_run_option
 @note_option
 async def replace_in_configs(
@@ -115,11 +115,11 @@ async def _find_configs(
 
 
 def _check_patterns(patterns: tuple[str, ...], found: dict[str, ConfigKey]) -> None:
-    """Reject a mistyped name, which would leave the old string in the configuration that was meant."""
+    """Reject a name that matches nothing, so that a typo cannot silently leave a configuration unchanged."""
     for pattern in patterns:
         if not any(compile_wildcards(pattern)(key.data_id) for key in found.values()):
             raise click.ClickException(
-                f"nothing was published, because {pattern} does not exist or lacks the string"
+                f"nothing was published, because no configuration named {pattern} contains the string"
             )
 
 

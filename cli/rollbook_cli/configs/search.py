@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 async def search_configs(api: ApiClient, text: str, output: str, *, all_namespaces: bool) -> None:
     """Find the configurations that contain a key or a string.
 
-    A key such as spring.redis.host also matches nested keys in YAML and JSON. You can write it as
-    SPRING_REDIS_HOST, ${spring.redis.host} or spring.redis.host=cache too.
+    A key such as spring.redis.host also matches nested keys in YAML and JSON. You can also write it as
+    SPRING_REDIS_HOST or ${spring.redis.host}, or with a value, as in spring.redis.host=cache.
 
     Secrets are searched, but they are masked in the output. To keep one out of your shell history, pass '-'
     as TEXT and write it to standard input.

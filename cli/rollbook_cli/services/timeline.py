@@ -76,11 +76,11 @@ async def show_timeline(
             rows += [_make_cells(entry, entry.name, _describe_action(entry)) for entry in row.entries]
         else:
             rows.append(_summarize(row))
+    place = "" if all_namespaces else f" in namespace {api.scope['namespace']}. Use -A for all namespaces"
+    nothing = f"No changes match{place}."
     titles = await fetch_titles(api) if all_namespaces else {}
     table = format_table(add_title_column(rows, titles) if all_namespaces else [row[1:] for row in rows])
-    print_result(
-        output, msgspec.to_builtins(timeline), lambda: table if timeline.rows else "No changes found."
-    )
+    print_result(output, msgspec.to_builtins(timeline), lambda: table if timeline.rows else nothing)
     for horizon in timeline.horizons:
         click.echo(make_visible(_describe_horizon(horizon)), err=True)
     if timeline.silent_replicas:
@@ -124,7 +124,7 @@ def _describe_horizon(horizon: Horizon) -> str:
 
 
 def _describe_silence(replicas: list[int]) -> str:
-    return f"changes may be missing, because replica {', '.join(map(str, replicas))} did not respond"
+    return f"changes may be missing, because these replicas did not respond: {', '.join(map(str, replicas))}"
 
 
 async def format_suspects(api: ApiClient, found: Suspects, outage: Outage) -> str:
@@ -133,7 +133,12 @@ async def format_suspects(api: ApiClient, found: Suspects, outage: Outage) -> st
         "Its instances were watching these configurations. The timing is a lead, not proof of the cause."
     ]
     if not found.suspects:
-        lines = ["None found among the configurations that you can read."]
+        is_tracked = found.recorded_since < outage.since
+        lines = [
+            "None found among the configurations that you can read."
+            if is_tracked
+            else "Unknown; run `rollbook timeline`."
+        ]
     for number, suspect in enumerate(found.suspects):
         entry = suspect.change
         before = format_count(round(outage.since - entry.at), "second")
@@ -142,8 +147,10 @@ async def format_suspects(api: ApiClient, found: Suspects, outage: Outage) -> st
             make_visible(f"{entry.name} {_describe_action(entry)} {before} before the outage{author}{note}")
         )
         if not suspect.is_current:
-            lines.append("  It has changed again since.")
-        if suspect.previous_version:
+            lines.append(
+                "  It has already been rolled back." if suspect.is_undone else "  It has changed again since."
+            )
+        if suspect.previous_version and not suspect.is_undone:
             lines += await _fetch_diff(api, suspect) if number < MAX_DIFFS else []
             scope = ["--namespace", entry.namespace, "--group", entry.group]
             command = ["rollbook", "config", "rollback", entry.name, str(suspect.previous_version), *scope]

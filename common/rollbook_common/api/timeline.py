@@ -13,7 +13,7 @@ CONFIG: Final = "config"
 SERVICE: Final = "service"
 
 SUSPECT_SECONDS: Final = 30 * 60
-"""How long before an outage a change can have been made to count as a possible cause."""
+"""The length of the period before an outage in which a change is considered a possible cause."""
 
 
 class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,8 +67,8 @@ class Horizon(msgspec.Struct, frozen=True, kw_only=True):
 class Timeline(msgspec.Struct, kw_only=True):
     """One page of the timeline, newest first. To fetch the next page, pass `next` as `until`.
 
-    `next` is empty on the last page. `silent_replicas` did not say which configurations the selected service
-    uses.
+    `next` is empty on the last page. `silent_replicas` lists the replicas that did not respond when asked
+    which configurations the selected service uses.
     """
 
     rows: list[TimelineRow] = []
@@ -81,12 +81,13 @@ class Suspect(msgspec.Struct, kw_only=True):
     """A change to a configuration that a service's instances were watching shortly before its outage.
 
     `previous_version` is the version to roll back to, or 0 if there is none. `is_current` is false if the
-    configuration has changed again since.
+    configuration has changed again since, and `is_undone` is true if it has its earlier content again.
     """
 
     change: TimelineEntry
     previous_version: int
     is_current: bool
+    is_undone: bool
 
 
 class Suspects(msgspec.Struct, kw_only=True):

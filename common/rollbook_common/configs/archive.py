@@ -93,7 +93,7 @@ class ArchivedConfig(NamedTuple):
         return [name for name, value in self.details.items() if getattr(present, name, value) != value]
 
     def is_outdated(self, namespace: str, versions: Sequence[ExportedVersion]) -> bool:
-        """Return whether the configuration that this was exported from has changed or been deleted since.
+        """Return whether the original configuration has been changed or deleted since the export.
 
         ``versions`` is the history of the destination, newest first. The result is false for a destination in
         another namespace or registry, because none of its versions has the same time of creation.

@@ -1,13 +1,14 @@
 """Merges the histories of configurations and the events of services into one timeline.
 
 There is no separate store. Each page scans the existing histories in small steps, keeps the newest entries,
-and groups them into bursts. The histories reach back to different times, so every page reports how far.
+and groups them into bursts. Retention differs by history, so each page reports how far back each one goes.
 """
 
 from __future__ import annotations
 
 import contextlib
 import heapq
+import itertools
 import math
 import time
 from collections import Counter
@@ -52,13 +53,14 @@ if TYPE_CHECKING:
 
 MAX_ENTRIES: Final = 1000
 """The maximum number of entries on one page. A longer burst continues on the next page."""
+MAX_BURST_ENTRIES: Final = 20_000
 MAX_HORIZONS: Final = 20
 MAX_SUSPECTS: Final = 100
 
 BURST_GAP: Final = 120.0
 """The longest pause within a burst, in seconds. A rollout pauses while each application starts."""
 UNEXPLAINED_BURST_GAP: Final = 5.0
-"""The pause for publishes without a note, which are related only if a command or a script made them."""
+"""The longest pause between publishes without a note. It is short, so that only scripted ones are grouped."""
 
 _ACTIONS: Final = {
     "instance.offline": "offline",
@@ -66,7 +68,7 @@ _ACTIONS: Final = {
     "split.set": "split_changed",
     "split.clear": "split_removed",
 }
-"""The audited actions that say more about an event than its reason does."""
+"""Maps audit actions to timeline actions, where they are more specific than the reason of the event."""
 _ROLLOUT_ACTIONS: Final = frozenset(
     reason.value
     for reason in (
@@ -80,7 +82,7 @@ _ROLLOUT_ACTIONS: Final = frozenset(
         EventReason.RELEASED,
     )
 )
-"""The events of an ordinary rollout. Failures never join them in a burst, where they would be overlooked."""
+"""The events of an ordinary rollout. Failures form separate bursts, so that they are not overlooked."""
 
 
 class TimelineFilter(NamedTuple):
@@ -100,10 +102,11 @@ class TimelineFilter(NamedTuple):
 
 
 class _Newest:
-    """Keeps the newest entries that match a filter. Older entries than ``floor`` are of no interest."""
+    """Keeps the newest entries that match a filter. Callers can skip entries older than ``floor``."""
 
-    def __init__(self, wanted: TimelineFilter) -> None:
-        self._wanted = wanted
+    def __init__(self, wanted: TimelineFilter, limit: int) -> None:
+        self._wanted, self._limit = wanted, limit
+        self._author = format_author(wanted.author).lower()
         self._heap: list[tuple[float, int, TimelineEntry]] = []
         self._count = 0
         self.floor = wanted.since
@@ -112,17 +115,17 @@ class _Newest:
         return self.floor <= at < self._wanted.until
 
     def add(self, entry: TimelineEntry) -> None:
-        if self._wanted.author.lower() in {"", entry.author.lower()}:
+        if self._author in {"", entry.author.lower()}:
             self._count += 1
             heapq.heappush(self._heap, (entry.at, self._count, entry))
-            if len(self._heap) > MAX_ENTRIES:
+            if len(self._heap) > self._limit:
                 self.floor = heapq.heappop(self._heap)[0]
 
     def list_entries(self) -> tuple[list[TimelineEntry], bool]:
         """Return the entries, newest first, and whether there are older ones."""
         entries, has_more = (
             [entry for *_, entry in sorted(self._heap, reverse=True)],
-            self._count > MAX_ENTRIES,
+            self._count > self._limit,
         )
         # A page must not end between two entries that have the same time.
         return [entry for entry in entries if not has_more or entry.at > self.floor] or entries, has_more
@@ -141,7 +144,7 @@ class TimelineReader:
         self, viewer: ClientIdentity, can_read: ServiceFilter, wanted: TimelineFilter, *, limit: int
     ) -> Timeline:
         """Return up to ``limit`` rows of what the viewer can read."""
-        newest, timeline = _Newest(wanted), Timeline()
+        newest, timeline = _Newest(wanted, MAX_ENTRIES), Timeline()
         horizons = await self._add_events(newest, wanted, can_read, with_authors=can_see_authors(viewer))
         if self._configs.enabled:
             since, reached = time.time() - MIN_HISTORY_AGE, None
@@ -186,7 +189,7 @@ class TimelineReader:
             ):
                 counts[service] += 1
                 oldest[service] = min(event.at, oldest.get(service, math.inf))
-                if newest.covers(event.at):
+                if newest.covers(event.at) and event.at >= history.started_at:
                     newest.add(_describe_event(event))
         full = [service for service, count in counts.items() if count >= MAX_EVENTS_PER_SERVICE]
         return [
@@ -256,8 +259,8 @@ class TimelineReader:
             return []
         member = self._describe_change(VersionKey(key), record, viewer)
         wanted = TimelineFilter(namespace, author=member.author, until=member.at + SUSPECT_SECONDS)
-        await self._add_changes(newest := _Newest(wanted), viewer, wanted, None)
-        rows, _ = group_bursts(newest.list_entries()[0], MAX_ENTRIES)
+        await self._add_changes(newest := _Newest(wanted, MAX_BURST_ENTRIES), viewer, wanted, None)
+        rows, _ = group_bursts(newest.list_entries()[0], MAX_BURST_ENTRIES)
         return next((row.entries for row in rows if member in row.entries), [])
 
     async def find_suspects(
@@ -286,21 +289,23 @@ class TimelineReader:
     def _list_suspects(
         self, viewer: ClientIdentity, key: ConfigKey, first: float, last: float
     ) -> list[Suspect]:
-        """Return the last change in a period to the regular version, and to each gray release."""
-        catalog, suspects = self._configs.catalog, []
+        """Return the changes in a period to the regular version and to the gray releases."""
+        catalog = self._configs.catalog
+        suspects: list[Suspect] = []
         for gray, record in catalog.list_records(key) if self._configs.access.can_read(viewer, key) else ():
-            versions = [
-                each for each in (record, *catalog.history(VersionKey(key, gray))) if each.changed_at <= last
-            ]
-            if versions and versions[0].changed_at >= first:
-                has_previous = gray == FORMAL and len(versions) > 1 and not versions[1].is_deleted
-                suspects.append(
-                    Suspect(
-                        change=self._describe_change(VersionKey(key, gray), versions[0], viewer),
-                        previous_version=versions[1].version if has_previous else 0,
-                        is_current=versions[0] is record,
+            versions = [record, *catalog.history(VersionKey(key, gray))]
+            for version, previous in itertools.zip_longest(versions, versions[1:]):
+                if first <= version.changed_at <= last and len(suspects) < MAX_SUSPECTS:
+                    is_undone = previous is not None and previous.md5 == record.md5 != version.md5
+                    can_restore = gray == FORMAL and previous is not None and not previous.is_deleted
+                    suspects.append(
+                        Suspect(
+                            change=self._describe_change(VersionKey(key, gray), version, viewer),
+                            previous_version=previous.version if can_restore else 0,
+                            is_current=version is record,
+                            is_undone=is_undone,
+                        )
                     )
-                )
         return suspects
 
 

@@ -13,6 +13,7 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from rollbook.model.configs import POD_ID_PREFIX
+from rollbook_common.api.timeline import SUSPECT_SECONDS
 from rollbook_common.program.pacing import paced, run_paced
 from rollbook_registry.naming.reports.client_health import ClientOrigin
 from rollbook_registry.naming.reports.client_services import ClientServices, index_remote_registrations
@@ -39,8 +40,10 @@ if TYPE_CHECKING:
     """The time of each configuration's change, and the listeners that it had then."""
 
 MAX_RELATIONS: Final = 20_000
-"""The number of pairs of a service and a configuration to remember, which takes about 6 MiB."""
-MAX_INDEX_CPU_SHARE: Final = 0.01
+"""The maximum number of (service, configuration) pairs to store. This many take about 6 MiB."""
+MAX_CPU_SHARE: Final = 0.01
+"""Each kind of scan is repeated less often as it becomes more expensive, to stay within this share."""
+_MAX_SCAN_INTERVAL: Final = 60.0
 _CHEAP_SCAN_SECONDS: Final = 0.002
 _MAX_NAMES: Final = 10
 
@@ -54,15 +57,20 @@ class ServiceUsage:
         self._recorded_since = time.time()
         self._pending: _Changes = {}
         self._has_pending = asyncio.Event()
+        self._recent: dict[ConfigKey, float] = {}
         self._remote: RemoteRegistrations = {}
         self._next_index_at = 0.0
         configs.change_listeners.append(self._note_changes)
         configs.find_client_services = self._list_services
 
     def _note_changes(self, keys: Sequence[ConfigKey]) -> None:
-        for key in keys if len(self._registry.catalog.services) else ():
-            if listeners := self._configs.subscriptions.listeners_of(key):
-                first, earlier = self._pending.get(key) or (self._find_change_time(key), [])
+        oldest, has_services = time.time() - SUSPECT_SECONDS, bool(len(self._registry.catalog.services))
+        for key in keys:
+            if (changed_at := self._find_change_time(key)) < oldest:
+                continue  # The record is only being loaded.
+            self._recent[key] = changed_at
+            if has_services and (listeners := self._configs.subscriptions.listeners_of(key)):
+                first, earlier = self._pending.get(key) or (changed_at, [])
                 self._pending[key] = first, list(dict.fromkeys(earlier + listeners))
                 self._has_pending.set()
 
@@ -75,36 +83,45 @@ class ServiceUsage:
             await self._has_pending.wait()
             self._has_pending.clear()
             pending, self._pending = self._pending, {}
-            if unknown := await self._record_services(pending):
-                await self.refresh_index()
-                await self._record_services(unknown)
+            await self._record(pending)
 
-    async def _record_services(self, changes: _Changes) -> _Changes:
-        """Record the services that the changes have reached, and return the listeners that have none."""
+    async def record_new_listeners(self) -> None:
+        """Periodically record the applications that have started with a recently changed configuration."""
+        while True:
+            began, oldest = time.thread_time(), time.time() - SUSPECT_SECONDS
+            changes: _Changes = {}
+            async for key in paced(list(self._recent)):
+                if self._recent[key] < oldest:
+                    del self._recent[key]
+                elif listeners := self._configs.subscriptions.listeners_of(key):
+                    changes[key] = self._recent[key], listeners
+            await self._record(changes)
+            cost = time.thread_time() - began
+            await asyncio.sleep(min(max(1.0, cost / MAX_CPU_SHARE), _MAX_SCAN_INTERVAL))
+
+    async def _record(self, changes: _Changes) -> None:
+        if not changes or not len(self._registry.catalog.services):
+            return
+        await self.refresh_index()
         lookup = ClientServices(self._registry.catalog, self._remote)
-        unknown: _Changes = {}
         async for key, (first, listeners) in paced(changes.items()):
             services: set[ServiceKey] = set()
             async for listener in paced(listeners):
-                found = _find_services(lookup, listener, key.data_id)
-                services |= found
-                if not found:
-                    unknown.setdefault(key, (first, []))[1].append(listener)
+                services |= _find_services(lookup, listener, key.data_id)
             last = self._find_change_time(key)
             for service in services:
-                self._reached[service, key] = self._reached.pop((service, key), (first,))[0], last
+                self._reached[service, key] = min(first, self._reached.pop((service, key), (first,))[0]), last
             while len(self._reached) > MAX_RELATIONS:
                 self._recorded_since = self._reached.popitem(last=False)[1][1]
-        return unknown
 
     async def refresh_index(self) -> None:
-        """Scan the catalog for instances with a foreign address, unless that has recently taken long."""
+        """Index the instances that were registered from another address. Expensive scans are rate-limited."""
         if (began := time.monotonic()) >= self._next_index_at:
             cpu_before = time.thread_time()
             self._remote = await run_paced(index_remote_registrations(self._registry.catalog))
             cost = time.thread_time() - cpu_before
             # A scan of a few hundred instances is always repeated, so that its result is never outdated.
-            self._next_index_at = began + cost / MAX_INDEX_CPU_SHARE if cost > _CHEAP_SCAN_SECONDS else 0.0
+            self._next_index_at = began + cost / MAX_CPU_SHARE if cost > _CHEAP_SCAN_SECONDS else 0.0
 
     def _list_services(self, listeners: Sequence[ConfigListener]) -> list[list[ServiceKey]]:
         lookup = ClientServices(self._registry.catalog, self._remote)
@@ -150,6 +167,8 @@ def _find_services(lookup: ClientServices, listener: ConfigListener, *data_ids: 
     process, client = listener.describe_process(), listener.client
     pod = client.id.removeprefix(POD_ID_PREFIX) if client.id.startswith(POD_ID_PREFIX) else ""
     names = [listener.name, *data_ids, *listener.list_data_ids(_MAX_NAMES)]
-    return lookup.find_services(
-        ClientOrigin(process.ip or client.ip, pod, process.lease), names, if_unsure=True
-    )
+    # A Nacos gRPC client reports an address, which can differ from the one that it connects from.
+    for ip in dict.fromkeys(filter(None, (process.ip or client.ip, listener.peer_ip))):
+        if found := lookup.find_services(ClientOrigin(ip, pod, process.lease), names, if_unsure=True):
+            return found
+    return set()

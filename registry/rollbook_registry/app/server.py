@@ -162,6 +162,7 @@ class RegistryServer(RegistryComponents):
 
         self._restore_catalog(saved, highest_time)
         await self._load_durable_records()
+        self.registry.history.started_at = time.time()
         self.availability.set_reason(OutOfService.STARTING, applies=self.replication is not None)
         await self._guard_store()
         self._stack.enter_context(self.prober)
@@ -200,6 +201,7 @@ class RegistryServer(RegistryComponents):
             self._start_task(self.revocations.run_checks(), "revocations")
         self._start_task(self.configs.writer.run_cleanup(), "configuration clean-up")
         self._start_task(self.usage.record_changes(), "usage")
+        self._start_task(self.usage.record_new_listeners(), "usage of new listeners")
         if self.backups is not None:
             self._start_task(self.backups.run(), "backups")
 

@@ -92,7 +92,7 @@ class ContentSearch:
         return await run_paced(sort_in_steps(candidates, lambda candidate: candidate[0]))
 
     async def _find_lines(self, term: SearchTerm, config: StoredConfig) -> tuple[list[MatchingLine], bool]:
-        """Return the matching lines, and whether no syntax error can have hidden the key."""
+        """Return the matching lines, and whether the search was complete. A syntax error can hide keys."""
         content, cache = config.content, self._center.key_indexes
         config_type = guess_format(config.key.config, self._center.catalog.find_type(config))
         index = None

@@ -10,6 +10,7 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
 from rollbook_common.api.timeline import Timeline
+from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.timeline import parse_time
 from rollbook_registry.api.timeline import TimelineFilter
 from rollbook_registry.auth.core.config_access import READ
@@ -105,7 +106,7 @@ class TimelinePages:
         )
 
     async def handle_undo(self, request: PageRequest) -> web.Response:
-        """Preview the undoing of a burst, after undoing the selected changes if the form was submitted."""
+        """Undo the selected changes if the form was submitted, and then show the undo preview."""
         self._center.check_enabled()
         values = await read_form(request.http) if request.http.method == "POST" else None
         if values is not None:
@@ -176,7 +177,7 @@ class TimelinePages:
     ) -> list[PlannedChange]:
         changes: list[PlannedChange] = []
         refused, size = [], 0
-        for key, numbers in versions.items():
+        async for key, numbers in paced(versions.items()):
             change = PlannedChange(key, numbers[-1], refusal=explain_refusal(self._center, request, key))
             try:
                 restored = self._find_restored_version(key, numbers)
@@ -201,4 +202,4 @@ class TimelinePages:
                     else Phrase("will be deleted")
                 )
                 changes.append(change._replace(lines=lines, effect=effect))
-        return refused + changes
+        return refused[:MAX_CHANGES] + changes

@@ -152,7 +152,7 @@ class Registry:
             ordinal=ordinal,
             has_replicas=has_replicas,
         )
-        self.history = EventHistory(settings.max_events, wall())
+        self.history = EventHistory(settings.max_events)
         self.health_history = HealthHistory(self.catalog.services, clock)
         self.outages = OutageTracker(
             self.catalog.services, self.history, retention=settings.outage_retention, wall=wall

@@ -52,7 +52,7 @@ class ReachedService(NamedTuple):
 
 
 class UsageReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the clients of a replica use. Only a combined report has ``silent_replicas``."""
+    """The configurations and services that clients use. Only a combined report sets ``silent_replicas``."""
 
     reached: list[ReachedService] = []
     recorded_since: float = 0.0

@@ -32,7 +32,7 @@ async def run_application(registry, name, *, calls=(), config_registry=None):
     """Register a service on one connection, and watch its configurations on another."""
     async with (
         connected(registry.server.grpc_port) as naming,
-        connected((config_registry or registry).server.grpc_port) as config,
+        connected((config_registry or registry).server.grpc_port, client_ip="192.0.2.9") as config,
     ):
         instance = {"ip": f"10.0.0.{NAMES.index(name) + 1}", "port": 8080}
         await naming.about(

@@ -7,12 +7,15 @@ import random
 
 import msgspec
 from tests.support.registry.logins import CHEAP, SECRET
+from tests.support.registry.servers import until
 
 from rollbook.model import Entry
+from rollbook.model.configs import make_config_key
 from rollbook.protocol import GonePod
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
+from rollbook_registry.replication.client_reports import UsageQuestion
 
 SETTINGS = {
     "unhealthy_after": 3000.0,
@@ -231,6 +234,27 @@ async def fill_with_configs(registry, token):
     await write("PUT", "/configs/search.toml/proposal?note=Prepare+for+Sunday", proposed)
     await write("PUT", "/configs/retired.yaml", "old: true\n")
     await write("DELETE", "/configs/retired.yaml")
+
+
+async def break_a_service(registry, token):
+    """Publish a change that a service does not survive, and then rotate a password in several files."""
+
+    async def put(name, text, note=""):
+        await registry.request("PUT", f"/configs/{name}?note={note}", data=text.encode(), token=token)
+
+    await put("common.yaml", "pool:\n  max-active: 20\n")
+    caller = await registry.client(token=lambda: token)
+    caller.put(Entry(service="gateway", ip="127.0.0.1", port=8081))
+    client = await connect_caller(registry, "invoices-pdf", [], token=lambda: token)
+    await asyncio.wait_for(caller.subscribe("invoices-pdf"), 10)
+    client.follow_config("common.yaml")
+    await until(lambda: registry.server.configs.subscriptions.listeners_of(make_config_key("common.yaml")))
+    await put("common.yaml", "pool:\n  max-active: 0\n", "Tune+the+pool")
+    await until(lambda: registry.server.usage.describe_usage(UsageQuestion(reached=["invoices-pdf"])).reached)
+    await client.close()
+    lose_service(registry, "invoices-pdf")
+    for name in ("billing", "ledger", "refunds"):
+        await put(f"{name}-db.yaml", "password: correct-horse\n", "Use+the+new+database+user")
 
 
 async def follow_as_clients(registry, token):

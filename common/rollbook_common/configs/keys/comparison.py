@@ -74,7 +74,7 @@ class Pair:
 
 
 class ShownDifference(NamedTuple):
-    """A difference as people see it. A value is ``None`` if that side does not have the key."""
+    """A difference formatted for display. A value is ``None`` if that side does not have the key."""
 
     name: str
     profiles: str
@@ -87,7 +87,7 @@ class ShownDifference(NamedTuple):
 
 
 class Comparison:
-    """The differences between the content that changes come from and the content that they go to.
+    """The differences between a source configuration and the target to which they can be promoted.
 
     Profiles that activate the same documents on both sides are compared together, so that a document for
     ``[dev, prod]`` contributes each difference once.
@@ -101,7 +101,7 @@ class Comparison:
 
     def __init__(self, source: KeyedContent, target: KeyedContent) -> None:
         self.source, self.target = source, target
-        # Programs other than Spring read most JSON, and they distinguish the spellings of a key.
+        # Most JSON is read by programs other than Spring, which require the exact spelling of a key.
         self._relax = str if source.type == target.type == "json" else relax_name
         groups: dict[Hashable, list[str]] = {}
         for profile in self._read_profiles(source) | self._read_profiles(target):
@@ -254,7 +254,7 @@ def _find_label(item: Key) -> tuple[str, Key | None]:
 
 
 def _differs_as_a_whole(pair: Pair) -> bool:
-    """Return whether a difference is one unit, unlike a mapping whose keys can be chosen separately."""
+    """Return whether a difference must be promoted as a whole rather than key by key."""
     if pair.source is not None and pair.target is not None:
         source, target = pair.source.node, pair.target.node
         return source is not None and target is not None and source.resolved.kind != target.resolved.kind

@@ -100,7 +100,7 @@ class Key:
 
 
 def relax_name(name: str) -> str:
-    """Return a form without indexes in which ``max-active``, ``max_active`` and ``maxActive`` are equal."""
+    """Normalize a name, so that ``max-active``, ``max_active`` and ``maxActive`` are equal. Drop indexes."""
     return (_INDEX.sub("", name) if "[" in name else name).replace("-", "").replace("_", "").lower()
 
 

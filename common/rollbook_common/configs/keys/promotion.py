@@ -39,7 +39,7 @@ _PROPERTY_ESCAPES: Final = str.maketrans({"\\": r"\\", "\n": r"\n", "\r": r"\r",
 
 
 def promote(comparison: Comparison, chosen: Sequence[Pair]) -> bytes:
-    """Return the target's content with the chosen differences resolved. This uses up the comparison.
+    """Return the target's content with the chosen differences resolved. The comparison cannot be reused.
 
     Raises:
         Problem: 400 ``bad_value`` if the content cannot be edited safely.
@@ -67,7 +67,7 @@ def find_differences(comparison: Comparison, name: str, profile: str) -> list[Pa
     def is_named(pair: Pair) -> bool:
         if pair.source is not None:
             return pair.source is source
-        # An index can denote an item of each list. It selects the target's item only if that has no label.
+        # An index can match an item in both lists. It then selects the target's item only if it is unlabeled.
         return pair.target is target and (source is None or not pair.label)
 
     # The logger ``com.shop`` is a value of its own, which does not include ``com.shop.dao``.
@@ -281,7 +281,7 @@ def _list_definitions(pair: Pair, key: Key) -> list[tuple[Path, Node]]:
 
 
 def _change_trees(chosen: Sequence[Pair], *, keeps_nodes: bool) -> None:
-    """Make the target's trees what the edited text must turn out to be."""
+    """Apply the differences to the target's trees, which then serve to verify the edited text."""
     new_items: dict[Key, dict[int, list[Key]]] = {}
     removed_items: set[Key] = set()
     for pair in chosen:

@@ -1,6 +1,6 @@
 """Replaces, removes and inserts values in the text of a configuration, and leaves every other byte alone.
 
-Values are copied as the source wrote them, and are only indented anew. This module does not have to handle
+Values are copied verbatim from the source, apart from indentation. This module does not have to handle
 every construct, because `promotion` parses the result and discards it if it is not what was intended.
 """
 

@@ -22,6 +22,7 @@ class ConfigListener:
         client: Determines which gray release the client receives.
         identity: Determines which configurations the client can read. The default has only anonymous access.
         name: A display name for lists of listeners, such as a pod or user with its address.
+        peer_ip: The address that the client connects from, if it may differ from the one in ``client``.
         protocol: ``session``, ``grpc``, or ``http``.
         configs: The state of each subscription.
         is_application: False for a bridge, which is notified of changes but never listed or counted.
@@ -31,7 +32,7 @@ class ConfigListener:
 
     is_poll: ClassVar[bool] = False
 
-    __slots__ = ("client", "configs", "identity", "is_application", "name", "protocol")
+    __slots__ = ("client", "configs", "identity", "is_application", "name", "peer_ip", "protocol")
 
     def __init__(
         self,
@@ -47,6 +48,7 @@ class ConfigListener:
         self.identity = identity
         self.name = name
         self.protocol = protocol
+        self.peer_ip = ""
         self.configs: dict[ConfigKey, ListenerState] = {}
 
     def describe_client(self) -> str:

@@ -38,7 +38,7 @@ class PlannedChange(NamedTuple):
     Attributes:
         refusal: The reason why the change cannot be selected.
         warning: The reason why it is not selected by default.
-        effect: What will happen, unless the configuration is merely changed.
+        effect: A description of the outcome, if it is anything other than an ordinary update.
     """
 
     key: ConfigKey

@@ -31,7 +31,7 @@ _LAST_WORD: Final = re.compile(r"[.-]?[^.-]*\Z")
 
 
 def index_remote_registrations(catalog: Catalog) -> Steps[RemoteRegistrations]:
-    """Find the instances that were registered from another address than their own, by that address."""
+    """Index instances by the address that registered them, if it differs from their own address."""
     found: dict[str, list[GroupKey]] = {}
     for lease in list(catalog.leases.by_id.values()):
         for ref, entry in list(lease.entries.items()) if lease.kind.is_nacos_or_http else ():
@@ -57,7 +57,7 @@ class ClientServices:
         Args:
             names: The client's name and its data IDs. If several applications share the client's address,
                 these select one of them, as ``orders-dev.yml`` selects ``orders``.
-            if_unsure: Whether to return all applications at the address if the names select none.
+            if_unsure: Whether to fall back to all services at the address if none of the names match.
         """
         if origin.pod or origin.lease:
             own = list_instances(self._catalog, find_own_groups(self._catalog, origin))

@@ -110,8 +110,9 @@ class EventHistory:
     readers must not learn usernames.
     """
 
-    def __init__(self, capacity: int, started_at: float = 0.0) -> None:
-        self._started_at = started_at
+    def __init__(self, capacity: int) -> None:
+        self.started_at = 0.0
+        """When the registry finished loading its state. Earlier events describe that, not real changes."""
         self._recent: deque[PastEvent] = deque(maxlen=min(capacity, MAX_RECENT_EVENTS))
         """The latest packed events across all services, oldest first."""
         self._packed: PackedLog[ServiceKey, PastEvent] = PackedLog(
@@ -189,7 +190,7 @@ class EventHistory:
         oldest = self._pack_events().find_last_evicted()
         if of_recent and self._recent and len(self._recent) == self._recent.maxlen:
             oldest = self._recent[0]
-        return oldest.at if oldest is not None else self._started_at
+        return max(self.started_at, oldest.at if oldest is not None else 0.0)
 
     def find_removed_instances(
         self, services: ServiceIndex, matches: Callable[[PastEvent], bool]

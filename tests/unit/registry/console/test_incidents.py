@@ -19,6 +19,7 @@ from rollbook.model.configs import make_config_key
 from rollbook_common.api.timeline import TimelineEntry
 from rollbook_registry.api import timeline
 from rollbook_registry.console.framework.rendering import choose_namespace_color
+from rollbook_registry.replication.client_reports import UsageQuestion
 
 pytestmark = pytest.mark.slow
 
@@ -58,7 +59,8 @@ async def test_the_timeline_shows_the_cause_below_one_row_of_rotations(registry)
         assert summarize(page)[0] == ("service19.yml", {"published": 22})
         assert [name for name, _ in summarize(page)[1:]] == ["orders", "gateway.yml", "common.yml"]
         own = await read_timeline(registry, "service=orders")
-        assert [name for name, _ in summarize(own)] == ["orders", "common.yml"]
+        assert [name for name, _ in summarize(own)][:2] == ["orders", "common.yml"]
+        assert "gateway.yml" not in str(own)
         assert not (await read_timeline(registry, "namespace=test"))["rows"]
         assert not (await read_timeline(registry, "until=1h"))["rows"]
         assert not (await read_timeline(registry, "since=2100-01-01T00:00Z"))["rows"]
@@ -154,12 +156,32 @@ async def test_suspects_are_found_through_other_replicas_after_the_instances_hav
         async with replay_incident(first, NAMES[:3], config_registry=second):
             await until(lambda: third.server.registry.outages.find_outage(ORDERS))
             _, found, _ = await third.request("GET", "/services/orders/suspects?namespace=prod")
-            assert [(s["change"]["name"], s["previous_version"]) for s in found["suspects"]] == [
-                ("common.yml", 1)
-            ]
+            newest = found["suspects"][0]
+            assert (newest["change"]["name"], newest["previous_version"]) == ("common.yml", 1)
             async with visitor(third) as ann:
                 page = await ann.open("/console/configs?state=unwatched")
             assert re.findall(r'name="config" value="[^"]*/(\w+)', page) == ["orders", "unused"]
+
+
+async def test_every_recent_change_is_a_suspect_even_if_the_instance_started_later(registry, ann):
+    async def list_suspects():
+        found = (await registry.request("GET", "/services/orders/suspects?namespace=prod"))[1]["suspects"]
+        return [(each["change"]["version"], each["previous_version"], each["is_undone"]) for each in found]
+
+    registry.server.registry.complete_initial_sync()
+    for size in (20, 0):
+        await put(registry, "common.yml", f"size: {size}")
+    async with run_application(registry, "gateway", calls=["orders"]):
+        async with run_application(registry, "orders"):
+            await until(
+                lambda: registry.server.usage.describe_usage(UsageQuestion(reached=["orders"])).reached
+            )
+            await put(registry, "common.yml", "size: -1")
+        await until(lambda: registry.server.registry.outages.find_outage(ORDERS))
+        assert await list_suspects() == [(3, 2, False), (2, 1, False)]
+        await put(registry, "common.yml", "size: 20")
+        assert await list_suspects() == [(3, 2, False), (2, 1, True)]
+        assert "already rolled back" in await ann.open(f"{SERVICES}/orders")
 
 
 async def test_undoing_a_burst_leaves_later_changes_alone(registry, ann):

@@ -147,7 +147,7 @@ class ConfigRequestHandlers:
         if contexts and not readable:
             self._center.access.check_access(identity, next(iter(contexts)), READ)
         self._check_subscription_count(len(listener.configs.keys() | contexts.keys()))
-        listener.identity = identity
+        listener.identity, listener.peer_ip = identity, connection.peer.ip
         listener.name = config_parameters.get_client_name(identity, connection.peer.app)
         changed = []
         async for key, context in paced(contexts.items()):
