@@ -131,6 +131,7 @@ SHOP = (
     Shot("overview-anonymous", "/", ""),
     Shot("overview-switcher", "/console?namespace=staging", "ann", open_switcher),
     Shot("timeline", "/console/timeline"),
+    Shot("config-replace", "/console/replace-configs?old=postgres"),
     Shot("services", "/console/services"),
     Shot("services-focus", "/console/services", "root", focus_by_keyboard),
     Shot("services-unhealthy", "/console/services?health=unhealthy&sort=unhealthy"),
@@ -250,6 +251,7 @@ async def run_registries(directory: Path):
         await shop_data.fill_with_configs(shop, token)
         shop_data.fill_with_outage(shop)
         await shop_data.follow_as_clients(shop, token)
+        await shop_data.break_a_service(shop, token)
         replica, peer = await cluster.ready(0, 1)  # the third replica stays down
         client = await peer.client()
         await client.subscribe("orders")

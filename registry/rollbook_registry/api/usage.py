@@ -112,7 +112,8 @@ class ServiceUsage:
             for service in services:
                 self._reached[service, key] = min(first, self._reached.pop((service, key), (first,))[0]), last
             while len(self._reached) > MAX_RELATIONS:
-                self._recorded_since = self._reached.popitem(last=False)[1][1]
+                _, (_, forgotten_at) = self._reached.popitem(last=False)
+                self._recorded_since = max(self._recorded_since, forgotten_at)
 
     async def refresh_index(self) -> None:
         """Index the instances that were registered from another address. Expensive scans are rate-limited."""

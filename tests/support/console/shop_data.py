@@ -251,8 +251,9 @@ async def break_a_service(registry, token):
     await until(lambda: registry.server.configs.subscriptions.listeners_of(make_config_key("common.yaml")))
     await put("common.yaml", "pool:\n  max-active: 0\n", "Tune+the+pool")
     await until(lambda: registry.server.usage.describe_usage(UsageQuestion(reached=["invoices-pdf"])).reached)
-    await client.close()
-    lose_service(registry, "invoices-pdf")
+    await client.aclose()
+    registry.server.registry.complete_initial_sync()
+    await until(registry.server.registry.outages.list_outages)
     for name in ("billing", "ledger", "refunds"):
         await put(f"{name}-db.yaml", "password: correct-horse\n", "Use+the+new+database+user")
 

@@ -40,8 +40,8 @@ DEFAULT_PROFILE: Final = ""
 PROFILE_KEY: Final = "spring.config.activate.on-profile"
 OLD_PROFILE_KEY: Final = "spring.profiles"
 """The key that activates a document before Spring Boot 2.4."""
-MAX_VALUES: Final = 60_000
-"""Bounds the memory of a tree. It is enough for ordinary content of the maximum size."""
+MAX_VALUES: Final = 35_000
+"""Limits a comparison to about 100 MiB of memory. Ordinary content of 1 MiB has about this many values."""
 MAX_NAME_CHARACTERS: Final = 8_000_000
 """Limits the combined length of all names. Nesting and aliases can make it far exceed that of the content."""
 

@@ -177,3 +177,20 @@ async def test_restoring_the_oldest_of_many_large_versions(meter):
     for path in (f"{CONFIGS}/a.txt", f"{CONFIGS}/a.txt/history/1", "/configs/a.txt/diff?from=1"):
         await meter.check_page(path)
     await meter.check("rollback", lambda: meter.send("POST", "/configs/a.txt/rollback?version=1"))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("name", "line"),
+    [("a.yaml", "k{n}: {v}\n"), ("a.yaml", "- {v}{n}\n"), ("a.properties", "a{n}.b[0]={v}\n")],
+    ids=["keys", "items", "properties"],
+)
+async def test_comparing_and_promoting_the_most_keys(meter, name, line):
+    for namespace, value in (("test", "x"), ("public", "y")):
+        text = "".join(line.format(n=n, v=value) for n in range(23_000 if "[" in line else 34_900))
+        await meter.send("PUT", f"/configs/{name}?namespace={namespace}", text.encode())
+    await meter.send("GET", "/console/configs")
+    assert b'name="take"' in await meter.check_page(f"{CONFIGS}/{name}/diff?from_namespace=test")
+    chosen = "".join(f"&take={n}" for n in range(500))
+    draft = await meter.check_page(f"{CONFIGS}/{name}/edit?from_namespace=test&compared=1-1{chosen}")
+    assert b'value="publish"' in draft
