@@ -162,7 +162,7 @@ class RegistryServer(RegistryComponents):
 
         self._restore_catalog(saved, highest_time)
         await self._load_durable_records()
-        self.registry.history.started_at = time.time()
+        self.registry.history.mark_start(time.time())
         self.availability.set_reason(OutOfService.STARTING, applies=self.replication is not None)
         await self._guard_store()
         self._stack.enter_context(self.prober)

@@ -122,6 +122,10 @@ class EventHistory:
         """The latest events. They are packed in batches, or before the log is read."""
         self._early_notices: dict[tuple[ServiceKey, str, str], tuple[ChangeNotice, float]] = {}
 
+    def mark_start(self, at: float) -> None:
+        """Record that the registry finished loading its state at `at`."""
+        self.started_at = at
+
     def _pack_events(self) -> PackedLog[ServiceKey, PastEvent]:
         """Add the latest events to the log, and return the log."""
         self._recent += self._pending
