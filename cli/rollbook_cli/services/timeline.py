@@ -156,7 +156,7 @@ async def format_suspects(api: ApiClient, found: Suspects, outage: Outage) -> st
             command = ["rollbook", "config", "rollback", entry.name, str(suspect.previous_version), *scope]
             lines.append(f"  To roll back: {shlex.join(command)}")
     if found.recorded_since > outage.since - SUSPECT_SECONDS:
-        lines.append(f"Changes before {format_time(found.recorded_since)} UTC were not tracked.")
+        lines.append(f"Changes before {format_time(found.recorded_since)} UTC may be missing.")
     if found.silent_replicas:
         lines.append(f"Warning: {_describe_silence(found.silent_replicas)}.")
     return "\n".join(lines)

@@ -70,25 +70,28 @@ class ClientServices:
                 name = _LAST_WORD.sub("", name, count=1)  # noqa: PLW2901
             found |= applications.get(name, set()) if name else set()
         everything = applications.get("", set())
-        is_unambiguous = all(services == everything for services in applications.values())
+        is_unambiguous = all(each == everything for each in applications.values() if each & everything)
         return found or (
             everything if is_unambiguous or (if_unsure and len(everything) <= MAX_SERVICES) else set()
         )
 
     def _find_applications(self, ip: str) -> dict[str, set[ServiceKey]]:
-        """Map the name of each service at an address to the services of its port, and "" to all services.
+        """Map the name of each service at or from an address to the services of its port.
 
-        Dubbo registers one port for its application and for each of its interfaces.
+        Dubbo registers one port for its application and for each of its interfaces. The empty name maps to
+        all services at the address or, if there are none, to all that were registered from it.
         """
         if ip not in self._by_address:
             local = list_instances(self._catalog, self._catalog.groups.groups_at_address(ip)[:_MAX_INSTANCES])
-            listed = [one for one in local if one.instance.ip == ip]
-            listed = listed or list_instances(self._catalog, self._remote.get(ip, [])[:_MAX_INSTANCES])
+            local = [one for one in local if one.instance.ip == ip]
+            remote = list_instances(self._catalog, self._remote.get(ip, [])[:_MAX_INSTANCES])
             ports: dict[tuple[str, int], set[ServiceKey]] = {}
-            for one in listed:
+            for one in (*local, *remote):
                 ports.setdefault((one.instance.ip, one.instance.port), set()).add(one.service)
-            applications = self._by_address[ip] = {}
+            applications = self._by_address[ip] = (
+                {"": {one.service for one in local or remote}} if ports else {}
+            )
             for services in ports.values():
-                for name in ("", *(service.name for service in services)):
-                    applications.setdefault(name, set()).update(services)
+                for service in services:
+                    applications.setdefault(service.name, set()).update(services)
         return self._by_address[ip]

@@ -184,6 +184,18 @@ async def test_every_recent_change_is_a_suspect_even_if_the_instance_started_lat
         assert "already rolled back" in await ann.open(f"{SERVICES}/orders")
 
 
+async def test_a_service_at_the_address_that_others_connect_from_does_not_take_their_suspects(registry):
+    def list_reached():
+        report = registry.server.usage.describe_usage(UsageQuestion(reached=["orders", "legacy"]))
+        return {each.service.name for each in report.reached}
+
+    await register(registry, "legacy", "127.0.0.1")
+    async with run_application(registry, "orders"):
+        await put(registry, "orders.yml", "size: 0")
+        await until(list_reached)
+        assert list_reached() == {"orders"}
+
+
 async def test_undoing_a_burst_leaves_later_changes_alone(registry, ann):
     names = [f"{number}.yml" for number in range(21)]
     for name in names:
