@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 
 import pytest
 import structlog
 from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.catalog import an_entry
+from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import until
 
@@ -179,10 +181,9 @@ def test_client_stays_listed_between_polls_until_it_times_out(rollouts):
     assert listed() == []
 
 
-async def test_clients_show_the_health_at_their_address_without_naming_services(registry):
+async def test_clients_show_the_health_at_their_address(registry):
     async def read_health():
         found = await clients(registry)
-        assert "secret-service" not in str(found)
         (client,) = found["clients"]
         failed = client["failed_ago"] is not None
         return client["health"], client["healthy_instances"], failed, list(found["terminated_ago"])
@@ -196,7 +197,29 @@ async def test_clients_show_the_health_at_their_address_without_naming_services(
         (False, ("unhealthy", 0, True, [])),
         (True, ("healthy", 1, True, [])),
     ]:
-        await operator.register(an_entry(service="secret-service", ip="127.0.0.1", owner="pod", ready=ready))
+        await operator.register(an_entry(service="orders", ip="127.0.0.1", owner="pod", ready=ready))
         assert await read_health() == expected
     await operator.ask(protocol.Close(id=2, uids=["pod"]), protocol.Done)
     assert await read_health() == ("terminating", 0, False, ["127.0.0.1"])
+
+
+async def test_clients_are_linked_only_to_services_that_the_user_can_read(start):
+    registry = await start_with_users(functools.partial(start, service_roles=True))
+    root, ann = [
+        (await registry.server.logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
+        for name in ("root", "ann")
+    ]
+    role = {"users": ["ann"], "grants": [{"access": "read"}]}
+    await registry.request("PUT", "/roles/readers", json=role, token=root)
+    await registry.request("PUT", APP, data=b"1", token=root)
+    await registry.exchange(
+        "POST", f"/nacos/v1/ns/instance?serviceName=secret-service&ip=127.0.0.1&port=80&accessToken={root}"
+    )
+    poll = asyncio.create_task(registry.request("GET", f"{APP}?wait=30&md5={compute_md5(b'1')}", token=root))
+    await until(lambda: registry.server.configs.subscriptions.count)
+    for token, services in ((root, ["secret-service"]), (ann, [])):
+        _, found, _ = await registry.request("GET", f"{APP}/clients", token=token)
+        assert found["clients"][0]["services"] == services
+    assert "secret-service" not in str(found)
+    await registry.request("PUT", APP, data=b"2", token=root)
+    await poll
