@@ -57,19 +57,18 @@ class ServiceUsage:
         self._recorded_since = time.time()
         self._pending: _Changes = {}
         self._has_pending = asyncio.Event()
-        self._recent: dict[ConfigKey, float] = {}
+        self._recent: set[ConfigKey] = set()
         self._remote: RemoteRegistrations = {}
         self._next_index_at = 0.0
         configs.change_listeners.append(self._note_changes)
         configs.find_client_services = self._list_services
 
     def _note_changes(self, keys: Sequence[ConfigKey]) -> None:
-        oldest, has_services = time.time() - SUSPECT_SECONDS, bool(len(self._registry.catalog.services))
+        self._recent.update(keys)
         for key in keys:
-            if (changed_at := self._find_change_time(key)) < oldest:
-                continue  # The record is only being loaded.
-            self._recent[key] = changed_at
-            if has_services and (listeners := self._configs.subscriptions.listeners_of(key)):
+            listeners = self._configs.subscriptions.listeners_of(key)
+            # An old change is only being loaded from the store.
+            if listeners and (changed_at := self._find_change_time(key)) >= time.time() - SUSPECT_SECONDS:
                 first, earlier = self._pending.get(key) or (changed_at, [])
                 self._pending[key] = first, list(dict.fromkeys(earlier + listeners))
                 self._has_pending.set()
@@ -91,10 +90,10 @@ class ServiceUsage:
             began, oldest = time.thread_time(), time.time() - SUSPECT_SECONDS
             changes: _Changes = {}
             async for key in paced(list(self._recent)):
-                if self._recent[key] < oldest:
-                    del self._recent[key]
+                if (changed_at := self._find_change_time(key)) < oldest:
+                    self._recent.remove(key)
                 elif listeners := self._configs.subscriptions.listeners_of(key):
-                    changes[key] = self._recent[key], listeners
+                    changes[key] = changed_at, listeners
             await self._record(changes)
             cost = time.thread_time() - began
             await asyncio.sleep(min(max(1.0, cost / MAX_CPU_SHARE), _MAX_SCAN_INTERVAL))

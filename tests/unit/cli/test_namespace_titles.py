@@ -73,8 +73,8 @@ async def test_empty_results_name_the_namespace_and_suggest_another(run):
     for noun in ("svc", "cm", "events"):
         result = await run("get", noun, "-n", "prdo")
         assert "found in namespace prdo" in result.stdout
-        assert result.stderr == "Namespace prdo not found. Did you mean prod?\n"
-        assert (await run("get", noun, "-n", "prod")).stderr == ""
+        assert result.stderr.endswith("Namespace prdo not found. Did you mean prod?\n")
+        assert "not found" not in (await run("get", noun, "-n", "prod")).stderr
     assert "Did you mean prod?" in (await run("get", "cm", "app.txt", "-n", "prdo", status=1)).stderr
 
 

@@ -77,6 +77,8 @@ NOT_RUN = {
     "dig": "needs a DNS server; see tests/interop",
     "java": "needs an application",
     "rollbook config import sql/ry_config_*.sql": "needs RuoYi-Cloud; see tests/interop",
+    "rollbook config promote": "needs two environments; see tests/unit/cli/configs/test_key_commands.py",
+    "rollbook config replace": "asks for confirmation; see tests/unit/cli/configs/test_key_commands.py",
     "rollbook config rollout": "needs connected clients; see tests/unit/cli/configs/test_rollout.py",
     "rollbook roles set shop-pods": "needs a registry that authenticates pods",
     "rollbook user logout": "needs an identity provider; see tests/console/test_single_sign_on.py",

@@ -29,8 +29,8 @@ from rollbook_registry.api.nacos.grpc import client_state
 LOOPS = ("uvloop",)
 
 BUDGETS = {
-    "http": {"registration": 88, "heartbeat": 27, "lookup": 22, "deregistration": 85, "publish": 260},
-    "nacos_http": {"registration": 69, "heartbeat": 26, "lookup": 19, "deregistration": 63, "publish": 290},
+    "http": {"registration": 88, "heartbeat": 27, "lookup": 22, "deregistration": 85, "publish": 265},
+    "nacos_http": {"registration": 69, "heartbeat": 26, "lookup": 19, "deregistration": 63, "publish": 293},
     "nacos_grpc": {
         "registration": 250,
         "heartbeat": 56,

@@ -97,4 +97,5 @@ class KeyIndexCache:
 
     def discard(self, keys: Iterable[ConfigKey]) -> None:
         for key in keys:
-            self.size -= sum(len(packed) + _ENTRY_OVERHEAD for packed in self._indexes.pop(key, {}).values())
+            for packed in self._indexes.pop(key, {}).values():
+                self.size -= len(packed) + _ENTRY_OVERHEAD

@@ -92,7 +92,7 @@ async def test_the_clients_of_other_replicas_are_considered(registry):
         replication = AsyncMock(ordinal=0)
         replication.ask_deliveries.return_value = {1: deliveries}
         replication.ask_config_clients.return_value = {1: listeners}
-        api = clients.ConfigClientsApi(registry.server.configs, None, replication)
+        api = clients.ConfigClientsApi(registry.server.configs, None, None, replication)
         report = msgspec.json.decode((await api.get_mismatches(request, {})).body, type=ConfigMismatches)
         assert (len(report.mismatches), report.silent_replicas) == expected
 
