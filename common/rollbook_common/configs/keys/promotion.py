@@ -67,7 +67,7 @@ def find_differences(comparison: Comparison, name: str, profile: str) -> list[Pa
     def is_named(pair: Pair) -> bool:
         if pair.source is not None:
             return pair.source is source
-        # An index can match an item in both lists. It then selects the target's item only if it is unlabeled.
+        # If the index exists in both lists, it selects the target's item only if that item has no label.
         return pair.target is target and (source is None or not pair.label)
 
     # The logger ``com.shop`` is a value of its own, which does not include ``com.shop.dao``.

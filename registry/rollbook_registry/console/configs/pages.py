@@ -456,7 +456,7 @@ def get_config_key(request: PageRequest) -> ConfigKey:
 
 
 def get_source_key(request: PageRequest, key: ConfigKey) -> ConfigKey:
-    """Return the configuration that the ``from_`` parameters name. Each defaults to its part of ``key``."""
+    """Return the configuration specified by the ``from_`` parameters, using ``key`` for the defaults."""
     return ConfigKey(
         check_namespace(request.get_text("from_namespace") or key.namespace, "from_namespace"),
         check_config_group(request.get_text("from_group") or key.group, "from_group"),

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.model.services import Service
 
 _UDP_SAMPLE: Final = 3
-"""The number of instances whose UDP subscriptions are examined, because each requires a scan of them all."""
+"""The maximum number of instances to check for UDP subscriptions. Each check scans all subscriptions."""
 
 
 class SubscriberProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

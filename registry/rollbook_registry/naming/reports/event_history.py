@@ -112,7 +112,7 @@ class EventHistory:
 
     def __init__(self, capacity: int) -> None:
         self.started_at = 0.0
-        """When the registry finished loading its state. Earlier events describe that, not real changes."""
+        """The time at which the registry finished loading its state. Earlier events are not real changes."""
         self._recent: deque[PastEvent] = deque(maxlen=min(capacity, MAX_RECENT_EVENTS))
         """The latest packed events across all services, oldest first."""
         self._packed: PackedLog[ServiceKey, PastEvent] = PackedLog(
@@ -185,7 +185,7 @@ class EventHistory:
         return _show_events(reversed(self._recent), with_authors=with_authors)
 
     def all_events(self, *, with_authors: bool = False) -> Iterator[PastEvent]:
-        """Yield all events in no particular order. The history can change between two events."""
+        """Yield all events in no particular order. It is safe to change the history while iterating."""
         events = (event for _, event in self._pack_events().iterate_items())
         return _show_events(events, with_authors=with_authors)
 
