@@ -94,23 +94,18 @@ def test_the_newest_scheduled_backup_restores_a_lost_release(options, follow, ku
         stored = {path: fetch_stored(registry, path) for path in (*STORED, SETTINGS, "/roles/orders-team")}
         assert "version=v2" in stored[SETTINGS]
         seen = set()
-        wait_until(
-            lambda: seen.add(fetch_status()["last_success"]) or len(seen) > 2, what="two backups", seconds=120
-        )
+        wait_until(lambda: seen.add(fetch_status()["last_success"]) or len(seen) > 2, what="two backups")
 
         uninstall(helm)
         kubectl("delete", "pvc", "--selector", "app.kubernetes.io/instance=rollbook", "--timeout=120s")
         assert kubectl("get", "pvc", "-o", "name").split() == ["persistentvolumeclaim/rollbook-backups"]
 
         upgrade(helm, *scheduled, wait=False)
-        wait_until(
-            lambda: has_logged("rollbook-registry-0", "empty_store"), what="a refusal", seconds=240, every=1
-        )
+        wait_until(lambda: has_logged("rollbook-registry-0", "empty_store"), what="a refusal", every=1)
         assert InstalledRegistry(kubectl).replica(0).request("GET", STORED[0])[0] == 503
         wait_until(
             lambda: has_logged("service/rollbook-backups", "lost its data"),
             what="a refused backup",
-            seconds=120,
             every=1,
         )
 
@@ -118,9 +113,7 @@ def test_the_newest_scheduled_backup_restores_a_lost_release(options, follow, ku
         kubectl("rollout", "status", "statefulset/rollbook-registry", "--timeout=120s", timeout=150)
         kubectl("rollout", "status", "deployment/rollbook-operator", "--timeout=120s", timeout=150)
         registry = connect()
-        wait_until(
-            lambda: registry.nacos("POST", "/auth/login", **ALICE)[0] == 200, what="a login", seconds=30
-        )
+        wait_until(lambda: registry.nacos("POST", "/auth/login", **ALICE)[0] == 200, what="a login")
         assert {path: fetch_stored(registry, path) for path in stored} == stored
         assert "ok backups: the newest of 1 backup" in follow("rollbook-records backup")
         assert "0 records written" in follow("records.new")

@@ -11,6 +11,7 @@ import urllib.request
 
 import pytest
 from tests.support.network.certificates import Authority
+from tests.support.timeouts import LONG_TIMEOUT
 
 from scenes.config_center import InstalledRegistry
 from scenes.release import RELEASE_NAMESPACE, installed, upgrade
@@ -19,7 +20,6 @@ from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
-TIMEOUT = 120
 PASSWORD = "password-of-the-remote-side"
 BRIDGE = "deployment/rollbook-bridge"
 CONFIGS = "--set=configs.enabled=true,registry.persistence.enabled=true,bridge.configs.public=import"
@@ -74,7 +74,7 @@ class RemoteRegistry:
         request = urllib.request.Request(
             f"http://{self.ip}:8848{path}", body and body.encode(), method=method
         )
-        with urllib.request.urlopen(request, timeout=30) as response:
+        with urllib.request.urlopen(request, timeout=LONG_TIMEOUT) as response:
             return response.read().decode()
 
     def register(self, service):
@@ -92,7 +92,7 @@ class RemoteRegistry:
             instances = json.loads(self.call("GET", f"/services/{service}"))["instances"]
             return sorted(instance["ip"] for instance in instances if instance["healthy"])
 
-        wait_until(lambda: healthy() == sorted(ips), what=f"the remote side lists {ips}", seconds=TIMEOUT)
+        wait_until(lambda: healthy() == sorted(ips), what=f"the remote side lists {ips}")
 
 
 @pytest.fixture
@@ -144,14 +144,15 @@ def start_applications(stage, remote, *, replicas=1):
     stage.caller("caller", "legacy")
     stage.wait_for_rollout("orders")
     remote.wait_for("orders", stage.ips("orders"))
-    stage.wait_for_instances("caller", lambda seen: seen == {remote.ip: True}, "the remote instance", TIMEOUT)
+    stage.wait_for_instances(
+        "caller", lambda seen: seen == {remote.ip: True}, "the remote instance", LONG_TIMEOUT
+    )
 
 
 def wait_for_config(stage, content):
     wait_until(
         lambda: stage.request("caller", "http://localhost:8849/configs/app.yaml") == (200, content),
         what=f"the sidecar serves {content!r}",
-        seconds=TIMEOUT,
     )
 
 
@@ -179,7 +180,7 @@ def test_terminating_pod_is_deregistered_remotely_before_sigterm(cluster, instal
     install()
     start_applications(stage, remote, replicas=3)
     stage.pod("remote-caller", "recorder.py", {}, "orders", ADDRESS=f"{remote.ip}:8848")
-    stage.wait_for_instances("remote-caller", lambda seen: len(seen) == 3, "all pods", TIMEOUT)
+    stage.wait_for_instances("remote-caller", lambda seen: len(seen) == 3, "all pods", LONG_TIMEOUT)
     remote_pid = cluster.node_pid("nacos", "registry", stage.namespace)
     # The pause outlasts a normal drain, which proves that the drain waits for the bridge.
     for pod, pause in zip(stage.pods("orders"), (0, 5), strict=False):
@@ -194,9 +195,10 @@ def test_terminating_pod_is_deregistered_remotely_before_sigterm(cluster, instal
             (signaled,) = wait_until(
                 lambda lines=logs[name]: [line["t"] for line in lines if line["event"] == "term"],
                 what="the application receives SIGTERM",
-                seconds=TIMEOUT,
             )
-        stage.wait_for_instances("remote-caller", lambda seen, ip=ip: ip not in seen, "the removal", TIMEOUT)
+        stage.wait_for_instances(
+            "remote-caller", lambda seen, ip=ip: ip not in seen, "the removal", LONG_TIMEOUT
+        )
         history = stage.seen("remote-caller")
         last_healthy = max(n for n, seen in enumerate(history) if seen.instances.get(ip))
         print(f"left the remote side {signaled - history[last_healthy + 1].t:.2f} s before SIGTERM")
@@ -209,12 +211,12 @@ def test_instances_survive_a_bridge_rollout_and_a_killed_replica(cluster, instal
     install("--set=registry.beatInterval=2s,registry.unhealthyAfter=6s,registry.removeAfter=12s")
     start_applications(stage, remote, replicas=2)
     stage.pod("remote-caller", "recorder.py", {}, "orders", ADDRESS=f"{remote.ip}:8848")
-    stage.wait_for_instances("remote-caller", lambda seen: len(seen) == 2, "both pods", TIMEOUT)
+    stage.wait_for_instances("remote-caller", lambda seen: len(seen) == 2, "both pods", LONG_TIMEOUT)
     before = [stage.seen(caller) for caller in ("caller", "remote-caller")]
 
     release("rollout", "restart", BRIDGE)
-    release("rollout", "status", BRIDGE, f"--timeout={TIMEOUT}s")
-    wait_until(lambda: len(list_bridges(release)) == 2, what="the old replicas are gone", seconds=TIMEOUT)
+    release("rollout", "status", BRIDGE, f"--timeout={LONG_TIMEOUT}s")
+    wait_until(lambda: len(list_bridges(release)) == 2, what="the old replicas are gone")
     victim = list_bridges(release)[0]["metadata"]["name"]
     # A frozen replica keeps its connections open, as one on a failed node does.
     pid = cluster.node_pid(victim, "bridge", RELEASE_NAMESPACE)
@@ -222,14 +224,14 @@ def test_instances_survive_a_bridge_rollout_and_a_killed_replica(cluster, instal
     time.sleep(15)
     cluster.host_signal(pid, signal.SIGKILL)
     for condition in ("jsonpath={.status.containerStatuses[0].restartCount}=1", "condition=Ready"):
-        release("wait", f"--for={condition}", f"pod/{victim}", f"--timeout={TIMEOUT}s")
+        release("wait", f"--for={condition}", f"pod/{victim}", f"--timeout={LONG_TIMEOUT}s")
     cluster.host_signal(cluster.node_pid(victim, "bridge", RELEASE_NAMESPACE), signal.SIGKILL)
     time.sleep(15)
 
     assert [stage.seen(caller) for caller in ("caller", "remote-caller")] == before
     release("scale", BRIDGE, "--replicas=0")
     remote.wait_for("orders", [])
-    stage.wait_for_instances("caller", lambda seen: not seen, "that the copy is gone", TIMEOUT)
+    stage.wait_for_instances("caller", lambda seen: not seen, "that the copy is gone", LONG_TIMEOUT)
 
 
 @pytest.mark.thorough
@@ -254,7 +256,7 @@ def test_the_bridge_works_with_tls_logins_and_roles_and_skips_reserved_services(
 def test_each_stage_of_a_migration_can_be_undone(install, stage, remote, release, kubectl, helm):
     def change(values):
         upgrade(helm, "--reset-then-reuse-values", f"--set={values}")
-        wait_until(lambda: len(list_bridges(release)) <= 2, what="old replicas are gone", seconds=TIMEOUT)
+        wait_until(lambda: len(list_bridges(release)) <= 2, what="old replicas are gone")
 
     def publish(content):
         return InstalledRegistry(kubectl).request("PUT", "/configs/app.yaml", content)[0]
@@ -264,7 +266,9 @@ def test_each_stage_of_a_migration_can_be_undone(install, stage, remote, release
     stage.orders("orders", replicas=1)
     stage.caller("caller", "legacy")
     stage.wait_for_rollout("orders")
-    stage.wait_for_instances("caller", lambda seen: seen == {remote.ip: True}, "the remote instance", TIMEOUT)
+    stage.wait_for_instances(
+        "caller", lambda seen: seen == {remote.ip: True}, "the remote instance", LONG_TIMEOUT
+    )
     wait_for_config(stage, "pool: 10\n")
     assert publish("pool: 11\n") >= 400, "an imported configuration is read-only"
     remote.wait_for("orders", [])
@@ -273,8 +277,8 @@ def test_each_stage_of_a_migration_can_be_undone(install, stage, remote, release
     remote.wait_for("orders", stage.ips("orders"))
 
     change("bridge.configs.public=export")
-    wait_until(lambda: publish("pool: 20\n") == 200, what="the copy is writable", seconds=TIMEOUT)
-    wait_until(lambda: remote.read_config("app.yaml") == "pool: 20\n", what="the export", seconds=TIMEOUT)
+    wait_until(lambda: publish("pool: 20\n") == 200, what="the copy is writable")
+    wait_until(lambda: remote.read_config("app.yaml") == "pool: 20\n", what="the export")
 
     change("bridge.configs.public=import,bridge.direction=import")
     remote.wait_for("orders", [])
@@ -282,7 +286,7 @@ def test_each_stage_of_a_migration_can_be_undone(install, stage, remote, release
     wait_for_config(stage, "pool: 30\n")
 
     change("bridge.enabled=false")
-    stage.wait_for_instances("caller", lambda seen: not seen, "that the copy is gone", TIMEOUT)
+    stage.wait_for_instances("caller", lambda seen: not seen, "that the copy is gone", LONG_TIMEOUT)
     wait_for_config(stage, "pool: 30\n")
     assert remote.read_config("app.yaml") == "pool: 30\n"
 
@@ -297,7 +301,7 @@ def test_bridge_follows_a_change_of_ca(install, stage, remote, release, authorit
 
     # The registry still serves the old certificate, so new bridge pods need the previous CA.
     file = ("exec", BRIDGE, "--", "cat", "/etc/rollbook/tls/ca.crt")
-    wait_until(lambda: successor.pem.strip() in release(*file), what="the bridge has the new CA", seconds=30)
+    wait_until(lambda: successor.pem.strip() in release(*file), what="the bridge has the new CA")
     release("rollout", "restart", BRIDGE)
     release("rollout", "status", BRIDGE, "--timeout=120s")
     remote.call("PUT", "/configs/app.yaml", "pool: 20\n")
@@ -309,6 +313,4 @@ def test_bridge_follows_a_change_of_ca(install, stage, remote, release, authorit
     stage.kubectl("scale", "deployment/orders", "--replicas=2", namespace=stage.namespace)
     stage.wait_for_rollout("orders")
     remote.wait_for("orders", stage.ips("orders"))
-    wait_until(
-        lambda: authority.pem.strip() not in release(*file), what="the old CA is gone", seconds=TIMEOUT
-    )
+    wait_until(lambda: authority.pem.strip() not in release(*file), what="the old CA is gone")

@@ -13,6 +13,7 @@ import time
 
 import pytest
 from tests.support.network.certificates import Authority
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, SOURCE_ANNOTATION, is_issued_by
 from scenes import etcd
@@ -213,7 +214,7 @@ def test_production_values_with_three_replicas_follow_a_change_of_ca(shop, autho
     shop.put_secret("rollbook-tls", second.secret_data(HOST))
     shop.release("delete", "pod", "rollbook-registry-1")
     shop.assert_working()
-    shop.wait_for_cas(second.pem, seconds=180)
+    shop.wait_for_cas(second.pem, seconds=LONG_TIMEOUT)
 
     # Switching to another Secret replaces the operator and every replica.
     upgrade(shop.helm, *values, "--set=tls.existingSecret=other-tls")
@@ -246,10 +247,10 @@ def test_cert_manager_renews_both_certificates_and_their_ca(shop, issuer):
     ip = shop.release.json("get", "service", "rollbook-webhook")["spec"]["clusterIP"]
 
     def injects_with_the_new_certificate():
-        served = ssl.get_server_certificate((ip, 443), timeout=10)
+        served = ssl.get_server_certificate((ip, 443), timeout=TIMEOUT)
         assert shop.stage.is_injecting()
         return served.split() == webhook["tls.crt"].split()
 
-    wait_until(injects_with_the_new_certificate, what="the webhook serves its new certificate", seconds=120)
+    wait_until(injects_with_the_new_certificate, what="the webhook serves its new certificate")
     shop.assert_working()
     assert [finding["level"] for finding in shop.doctor()] == ["ok"]

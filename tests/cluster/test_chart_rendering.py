@@ -21,6 +21,7 @@ import msgspec
 import pytest
 import yaml
 from tests.support.network.certificates import Authority
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import __version__
 from rollbook_bridge.cli import main as bridge_command
@@ -128,7 +129,7 @@ def helm(request, tmp_path_factory):
 
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [program, *arguments], capture_output=True, text=True, check=False, timeout=60, env=env
+            [program, *arguments], capture_output=True, text=True, check=False, timeout=TIMEOUT, env=env
         )
 
     return run

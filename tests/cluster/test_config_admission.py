@@ -12,7 +12,7 @@ from scenes.config_center import config_center
 from scenes.release import RELEASE_NAMESPACE, upgrade
 from scenes.stage import IMAGE, Stage, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cluster
 
 SMALL = ("--set", "webhook.replicas=1,webhook.drainSeconds=0,registry.drainSeconds=0")
 STRICT_ENTRY = "configs-require-webhook.rollbook.io"
@@ -69,7 +69,7 @@ def wait_for_event(stage, reason, name):
         )
         return [e for e in found["items"] if e["involvedObject"]["name"].startswith(name)]
 
-    event = wait_until(find, what=f"a {reason} Event for {name}", seconds=60)[0]
+    event = wait_until(find, what=f"a {reason} Event for {name}")[0]
     assert event["type"] == "Warning"
     print(f"{name}: {event['message']}")
     return event["message"]
@@ -83,7 +83,7 @@ def wait_for_gauge(release, expected):
             lines = "".join(release("get", "--raw", path.format(p["metadata"]["name"])) for p in pods)
             return f"\nrollbook_operator_pods_without_configs {expected}.0\n" in lines
 
-    wait_until(matches, what=f"the gauge is {expected}", seconds=90, every=1)
+    wait_until(matches, what=f"the gauge is {expected}", every=1)
 
 
 @pytest.mark.thorough
@@ -149,6 +149,6 @@ def test_the_lenient_policy_admits_the_pod_and_the_operator_reports_it(
     # The restored entry has no CA bundle at first, which must not affect pods that receive a sidecar.
     assert rejection(kubectl, namespace, make_pod(CONFIGS)) == ""
     invalid = make_pod(CONFIGS | {"rollbook.io/weight": "heavy"})
-    wait_until(lambda: not rejection(kubectl, namespace, invalid), what="the CA is set", seconds=60, every=1)
+    wait_until(lambda: not rejection(kubectl, namespace, invalid), what="the CA is set", every=1)
     with webhook_down(release):
         assert STRICT_ENTRY in rejection(kubectl, namespace, make_pod(CONFIGS))

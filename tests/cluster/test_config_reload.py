@@ -78,7 +78,7 @@ def test_config_change_during_startup_reaches_all_pods_without_killing_them(regi
 
     def wait_for_all(what, condition):
         for pod in pods:
-            wait_until(lambda pod=pod: condition(pod), what=f"{pod}: {what}", seconds=120)
+            wait_until(lambda pod=pod: condition(pod), what=f"{pod}: {what}")
 
     def wait_for_container(name):
         wait_for_all(
@@ -114,7 +114,7 @@ def test_config_change_during_startup_reaches_all_pods_without_killing_them(regi
     found = run("first", "app", "sh", "-c", 'grep -las "bin/rollbook-[s]idecar" /proc/[0-9]*/cmdline; :')
     (pid,) = (path.split("/")[2] for path in found.split())
     run("first", "app", "sh", "-c", f"kill -9 {pid}")
-    wait_until(lambda: get_statuses("first")[SIDECAR]["restartCount"], what="a new sidecar", seconds=120)
+    wait_until(lambda: get_statuses("first")[SIDECAR]["restartCount"], what="a new sidecar")
     open_gate("app", "handler")
     history = [("start", "3"), ("reload", "4")]
     wait_for_all("the application reloads", lambda pod: get_history(pod) == history)

@@ -71,16 +71,16 @@ def test_a_failed_reload_is_reported_until_the_application_recovers(registry, ku
     )
     kubectl("wait", "--for=condition=Ready", "pod/app", "--timeout=120s", namespace=namespace)
     healthy = (1, [("delivered", "")], 0)
-    wait_until(lambda: read_status() == healthy, what="the first delivery", seconds=60)
+    wait_until(lambda: read_status() == healthy, what="the first delivery")
 
     publish("pool: broken")
     reason = "POST http://localhost:8080/reload returned status 500"
-    wait_until(lambda: read_status() == (0, [("reload_failed", reason)], 1), what="the failure", seconds=60)
-    wait_until(lambda: any(reason in event[2] for event in read_events()), what="a warning", seconds=60)
+    wait_until(lambda: read_status() == (0, [("reload_failed", reason)], 1), what="the failure")
+    wait_until(lambda: any(reason in event[2] for event in read_events()), what="a warning")
     assert read_events()[-1][:2] == ("Warning", "ConfigReloadFailed")
 
     publish("pool: 2")
-    wait_until(lambda: read_status() == healthy, what="the recovery", seconds=60)
-    wait_until(lambda: read_events()[-1][:2] == ("Normal", "ConfigDelivered"), what="an Event", seconds=60)
+    wait_until(lambda: read_status() == healthy, what="the recovery")
+    wait_until(lambda: read_events()[-1][:2] == ("Normal", "ConfigDelivered"), what="an Event")
     print(*read_events(), sep="\n")
     assert sum(reason in event[2] for event in read_events()) == 1

@@ -6,6 +6,7 @@ import json
 import urllib.request
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from clusters.tools import CommandError
 from scenes.config_center import config_center
@@ -69,7 +70,7 @@ class WatchingPod:
         self._address = self.kubectl.json("get", "pod", "watcher")["status"]["podIP"]
 
     def get(self, path="/"):
-        with urllib.request.urlopen(f"http://{self._address}:8080{path}", timeout=30) as response:
+        with urllib.request.urlopen(f"http://{self._address}:8080{path}", timeout=TIMEOUT) as response:
             return json.load(response)
 
     def run(self, command):
@@ -80,7 +81,6 @@ class WatchingPod:
             wait_until(
                 lambda root=root: self.run(f"head -c {len(start)} {root}/app.yaml") == start,
                 what=f"{root}/app.yaml starts with {start}",
-                seconds=90,
             )
 
     def count_sidecar_restarts(self):
@@ -166,7 +166,7 @@ def test_updates_continue_with_leaked_descriptors_until_the_volume_is_full(pod):
         start = f"{version:08}"
         pod.publish(start.ljust(1 << 20, "x"), "app")
         # Polling opens the previous version again, which takes no additional space.
-        wait_until(lambda: pod.get("/hold") == start, what=f"version {version}", seconds=10, every=0.05)
+        wait_until(lambda: pod.get("/hold") == start, what=f"version {version}", every=0.05)
 
     for version in range(100):
         publish_and_hold(version)
@@ -177,7 +177,7 @@ def test_updates_continue_with_leaked_descriptors_until_the_volume_is_full(pod):
     pod.publish("latest".ljust(1 << 20, "x"), "app")
     pod.get("/release")
     pod.wait_for("latest", "/rollbook")
-    wait_until(lambda: not pod.write_error(), what="the error is cleared", seconds=30)
+    wait_until(lambda: not pod.write_error(), what="the error is cleared")
     assert pod.count_sidecar_restarts() == 0
 
 

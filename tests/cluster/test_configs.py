@@ -17,6 +17,7 @@ import pytest
 from tests.support.network.ports import free_port
 from tests.support.programs.doc_examples import blocks, commands
 from tests.support.programs.terminal import TerminalProcess
+from tests.support.timeouts import TIMEOUT
 
 from clusters.tools import CommandError, run, tool_env
 from scenes.callers import failed_requests, start_traffic
@@ -63,7 +64,7 @@ def events_of(stage):
 def read(url, token=""):
     request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token}"} if token else {})
     try:
-        with urllib.request.urlopen(request, timeout=10) as answer:
+        with urllib.request.urlopen(request, timeout=TIMEOUT) as answer:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as error:
         return error.code, json.load(error)["code"]
@@ -93,8 +94,8 @@ def test_a_config_map_becomes_a_file_in_a_pod(stage):
     for text in ("greeting: bonjour\n", "greeting: 你好\n"):
         publish(stage, text)
         applied_at = time.time()
-        change = wait_until(lambda text=text: seen("change", text), what="the new file", seconds=60)
-        notified = wait_until(lambda text=text: seen("notified", text), what="a notification", seconds=60)
+        change = wait_until(lambda text=text: seen("change", text), what="the new file")
+        notified = wait_until(lambda text=text: seen("notified", text), what="a notification")
         print(
             f"seconds after kubectl apply has ended: new file {change['t'] - applied_at:.3f}, application "
             f"notified {notified['t'] - applied_at:.3f}"
@@ -113,7 +114,7 @@ def test_published_config_is_namespace_scoped_and_owned_by_its_config_map(stage,
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "waits"}, "spec": waiting}
     stage.apply(pod)
     own = stage.token("waits")
-    wait_until(lambda: read(url, own) == (200, "pool: 10\n"), what="its own pods read it", seconds=60)
+    wait_until(lambda: read(url, own) == (200, "pool: 10\n"), what="its own pods read it")
 
     kubectl.apply({**pod, "metadata": {"name": stage.namespace, "namespace": "default"}})
     try:
@@ -137,10 +138,9 @@ def test_published_config_is_namespace_scoped_and_owned_by_its_config_map(stage,
             f"published {name} to {stage.namespace}/DEFAULT_GROUP" in note for note in events_of(stage)
         ),
         what="an Event on the ConfigMap",
-        seconds=60,
     )
     kubectl("delete", "configmap", "published", namespace=stage.namespace)
-    wait_until(lambda: read(url, own) == (404, "not_found"), what="it is deleted", seconds=60)
+    wait_until(lambda: read(url, own) == (404, "not_found"), what="it is deleted")
 
 
 @pytest.mark.thorough
@@ -155,7 +155,6 @@ def test_config_ownership_changes_only_by_explicit_transfer(stage, kubectl, regi
                 and content in {None, found[1]}
             ),
             what=f"the content is {content!r}",
-            seconds=120,
         )
 
     def wait_for_conflicts(count):
@@ -163,7 +162,6 @@ def test_config_ownership_changes_only_by_explicit_transfer(stage, kubectl, regi
         wait_until(
             lambda: sum(expected in note for note in events_of(preview)) >= count,
             what="an Event on the copy",
-            seconds=120,
         )
 
     kubectl("create", "namespace", preview_namespace)
@@ -236,7 +234,6 @@ def test_changes_of_every_size_reach_files_and_localhost_in_a_pod(registry, stag
             wait_until(
                 lambda wanted=wanted: stage.config_digests("reader", "direct.yaml", "mapped.yaml") == wanted,
                 what=f"both files contain the new {size} bytes",
-                seconds=60,
             )
         status, content = stage.request("reader", f"http://localhost:8849/configs/{direct}")
         assert (status, md5(content)) == (200, wanted[0])
@@ -263,7 +260,6 @@ def test_configurations_of_every_size_survive_a_restore_and_a_new_registry_pod(r
     wait_until(
         lambda: not json.loads(registry.call("GET", "/configs?source=configmap"))["configs"],
         what="the operator has cleaned up after the ConfigMaps of earlier tests",
-        seconds=120,
     )
     backup = registry.records("export")
     for path, content in contents.items():
@@ -348,7 +344,7 @@ async def test_a_sidecar_outside_the_cluster_can_use_only_the_services_in_its_ro
             )
             stage.wait_for_rollout("orders")
             [ip] = stage.ips("orders")
-            wait_until(lambda: f'"{ip}"' in look_up("orders")[1], what="the VM sees the pod", seconds=60)
+            wait_until(lambda: f'"{ip}"' in look_up("orders")[1], what="the VM sees the pod")
             assert look_up("payments") == (403, "forbidden")
         async with start_sidecar("orders", free_port()) as impostor:
             await impostor.shows("billing-vm is not allowed to write service")

@@ -8,6 +8,7 @@ import signal
 import time
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.release import RELEASE_NAMESPACE
@@ -16,8 +17,6 @@ from scenes.stage import stream_logs, wait_until
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough]
 
 REGISTRY = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-0:8848/proxy"
-TIMEOUT = 180
-"""A generous timeout, in seconds, that is only meant to catch hangs."""
 
 
 def deploy_shop(stage, service="orders", *, replicas=2, **more):
@@ -52,7 +51,7 @@ def registry_outage(stage, kubectl):
     """Stop the registry, wait until the caller's data is stale, and restart the registry on exit."""
     kubectl("-n", RELEASE_NAMESPACE, "scale", "statefulset/rollbook-registry", "--replicas=0")
     try:
-        wait_until(lambda: stage.seen("caller")[-1].stale, what="the caller's data is stale", seconds=TIMEOUT)
+        wait_until(lambda: stage.seen("caller")[-1].stale, what="the caller's data is stale")
         yield
     finally:
         kubectl("-n", RELEASE_NAMESPACE, "scale", "statefulset/rollbook-registry", "--replicas=1")
@@ -62,7 +61,7 @@ def registry_outage(stage, kubectl):
             "rollout",
             "status",
             "statefulset/rollbook-registry",
-            f"--timeout={TIMEOUT}s",
+            f"--timeout={LONG_TIMEOUT}s",
         )
 
 
@@ -80,7 +79,6 @@ def test_no_requests_fail_during_consecutive_rolling_updates(stage, kubectl):
             wait_until(
                 lambda sinks=sinks: all(map(find_drain_event, sinks.values())),
                 what="all drained",
-                seconds=TIMEOUT,
             )
         drains += map(find_drain_event, sinks.values())
     print("seconds until all callers acknowledged:", sorted(drain["waited"] for drain in drains))
@@ -95,7 +93,7 @@ def test_no_requests_fail_during_a_liveness_probe_restart(stage, kubectl):
     deploy_shop(stage, livenessProbe=probe, startupProbe={**probe, "failureThreshold": 60})
     callers = start_traffic(stage)
     stage.caller("caller", "orders")
-    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", TIMEOUT)
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", LONG_TIMEOUT)
     listed = len(stage.seen("caller")) - 1
     victim = stage.pods("orders")[0]
     ip = victim["status"]["podIP"]
@@ -106,7 +104,7 @@ def test_no_requests_fail_during_a_liveness_probe_restart(stage, kubectl):
         since = event_reasons(kubectl, victim)[len(before) :]
         return "application_down" in since and since[-1] == "application_up"
 
-    wait_until(has_recovered, what="the instance fails and recovers", seconds=TIMEOUT)
+    wait_until(has_recovered, what="the instance fails and recovers")
     assert all(ip in seen.instances for seen in stage.seen("caller")[listed:]), "never removed"
     (now,) = (p for p in stage.pods("orders") if p["status"]["podIP"] == ip)
     (status,) = now["status"]["containerStatuses"]
@@ -125,7 +123,7 @@ def test_no_requests_fail_during_an_api_eviction(stage, kubectl):
             "wait",
             "--for=delete",
             f"pod/{pod['metadata']['name']}",
-            f"--timeout={TIMEOUT}s",
+            f"--timeout={LONG_TIMEOUT}s",
         )
         stage.wait_for_rollout("orders")
     assert failed_requests(stage, callers) == []
@@ -136,7 +134,7 @@ def test_pod_evicted_by_the_kubelet_is_deregistered(stage, kubectl):
     full = {"name": "scratch", "emptyDir": {"sizeLimit": "1Mi"}}
     deploy_shop(stage)
     stage.caller("caller", "orders")
-    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", TIMEOUT)
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", LONG_TIMEOUT)
     patch = {
         "spec": {
             "template": {
@@ -153,11 +151,11 @@ def test_pod_evicted_by_the_kubelet_is_deregistered(stage, kubectl):
     stage.wait_for_rollout("orders")
     victim = stage.pods("orders")[0]
     name, ip = victim["metadata"]["name"], victim["status"]["podIP"]
-    stage.wait_for_instances("caller", lambda seen: seen.get(ip), "a healthy instance", TIMEOUT)
+    stage.wait_for_instances("caller", lambda seen: seen.get(ip), "a healthy instance", LONG_TIMEOUT)
     write = "open('/scratch/full', 'wb').write(bytes(4 << 20))"
     kubectl("-n", stage.namespace, "exec", name, "-c", "app", "--", "python", "-c", write)
     # The kubelet checks volumes once a minute.
-    stage.wait_for_instances("caller", lambda seen: ip not in seen, "the instance removed", TIMEOUT)
+    stage.wait_for_instances("caller", lambda seen: ip not in seen, "the instance removed", LONG_TIMEOUT)
     events = kubectl.json("-n", stage.namespace, "get", "events", "--field-selector=reason=Evicted")["items"]
     assert {event["involvedObject"]["name"] for event in events} == {name}
 
@@ -168,7 +166,7 @@ def test_the_operator_removes_a_deleted_pod_whose_sidecar_is_gone(stage, cluster
     deploy_shop(stage)
     callers = start_traffic(stage)
     stage.caller("caller", "orders")
-    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", TIMEOUT)
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", LONG_TIMEOUT)
     victim = stage.pods("orders")[0]
     name, ip = victim["metadata"]["name"], victim["status"]["podIP"]
     pid = cluster.node_pid(name, "rollbook-sidecar", stage.namespace)
@@ -176,18 +174,19 @@ def test_the_operator_removes_a_deleted_pod_whose_sidecar_is_gone(stage, cluster
         cluster.host_signal(pid, signal.SIGSTOP)
         deleted = time.time()
         kubectl("-n", stage.namespace, "delete", "pod", name, f"--grace-period={grace}", "--wait=false")
-        stage.wait_for_instances("caller", lambda seen: ip not in seen, "the instance removed", TIMEOUT)
+        stage.wait_for_instances("caller", lambda seen: ip not in seen, "the instance removed", LONG_TIMEOUT)
         if dies:
             cluster.host_signal(pid, signal.SIGKILL)
             sigterm_times = wait_until(
                 lambda: [line["t"] for line in sinks[name] if line.get("event") == "term"],
                 what="its application gets SIGTERM",
-                seconds=TIMEOUT,
             )
             assert sigterm_times[0] - deleted < grace
         else:
             # The kubelet allows only 2 more seconds, so the last log lines may be lost.
-            kubectl("-n", stage.namespace, "wait", "--for=delete", f"pod/{name}", f"--timeout={TIMEOUT}s")
+            kubectl(
+                "-n", stage.namespace, "wait", "--for=delete", f"pod/{name}", f"--timeout={LONG_TIMEOUT}s"
+            )
             assert time.time() - deleted >= grace
     reasons = event_reasons(kubectl, victim)
     assert "pod_closed" in reasons
@@ -205,26 +204,26 @@ def restarted(stage, kubectl, pod):
 def test_sidecar_restarted_during_a_registry_outage_serves_cached_instances(stage, cluster, kubectl):
     deploy_shop(stage)
     stage.caller("caller", "orders")
-    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", TIMEOUT)
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", LONG_TIMEOUT)
     url = "http://localhost:8849/services/orders"
     before = stage.request("caller", url)[1]["instances"]
     with registry_outage(stage, kubectl):
         pid = cluster.node_pid("caller", "rollbook-sidecar", stage.namespace)
         cluster.host_signal(pid, signal.SIGKILL)
-        wait_until(lambda: restarted(stage, kubectl, "caller"), what="the sidecar restarts", seconds=TIMEOUT)
+        wait_until(lambda: restarted(stage, kubectl, "caller"), what="the sidecar restarts")
         assert stage.request("caller", url)[1]["instances"] == before
 
 
 def test_pod_deleted_during_a_registry_outage_is_deregistered_afterward(stage, kubectl):
     deploy_shop(stage)
     stage.caller("caller", "orders")
-    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", TIMEOUT)
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", LONG_TIMEOUT)
     victim = stage.pods("orders")[0]
     name, ip = victim["metadata"]["name"], victim["status"]["podIP"]
     with registry_outage(stage, kubectl):
         with stream_logs(stage, [name], container="rollbook-sidecar") as sinks:
-            kubectl("-n", stage.namespace, "delete", "pod", name, f"--timeout={TIMEOUT}s")
+            kubectl("-n", stage.namespace, "delete", "pod", name, f"--timeout={LONG_TIMEOUT}s")
         drain = find_drain_event(sinks[name])
         assert drain["outcome"] == "unreachable"
         assert drain["lingered"] > 1.9
-    stage.wait_for_instances("caller", lambda seen: ip not in seen, "the instance removed", TIMEOUT)
+    stage.wait_for_instances("caller", lambda seen: ip not in seen, "the instance removed", LONG_TIMEOUT)

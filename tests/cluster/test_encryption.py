@@ -134,12 +134,12 @@ def test_encryption_is_enabled_rotated_and_disabled_without_a_failed_request(
     def exposed_volumes():
         return {file.partition("/")[0] for file in files_with_marker(cluster, kubectl)}
 
-    wait_until(lambda: len(exposed_volumes()) == 6, what="every volume contains plaintext", seconds=60)
+    wait_until(lambda: len(exposed_volumes()) == 6, what="every volume contains plaintext")
 
     with Client(registry) as client:
         follow(create_key)
         follow(enable)
-        wait_until(lambda: not exposed_volumes(), what="no volume contains plaintext", seconds=60, every=2)
+        wait_until(lambda: not exposed_volumes(), what="no volume contains plaintext", every=2)
         old_backup = registry.records("export")
         assert MARKER not in old_backup
         with pytest.raises(CommandError, match="first disable encryption"):

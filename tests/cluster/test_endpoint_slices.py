@@ -22,6 +22,7 @@ from benchmarks.cluster import endpoint_slices
 from benchmarks.harness.comparison import Options
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
+from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters import UnsupportedError, testbed
 from rollbook import Client, Entry
@@ -35,7 +36,6 @@ from sdks import Sdk, entry
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
-TIMEOUT = 180
 ANNOTATION = "rollbook.io/endpoints-from"
 MANAGED_BY = "endpointslice.kubernetes.io/managed-by"
 MANAGER = "endpoint-slices.rollbook.io"
@@ -53,7 +53,7 @@ async def wait_for(read, expected):
         return seen == [expected]
 
     with contextlib.suppress(AssertionError):
-        await asyncio.to_thread(wait_until, matches, what="", seconds=TIMEOUT, every=0.5)
+        await asyncio.to_thread(wait_until, matches, what="", seconds=LONG_TIMEOUT, every=0.5)
     assert seen == [expected]
 
 
@@ -350,7 +350,7 @@ async def test_slices_outlast_an_operator_restart_and_a_registry_outage(
         assert services.versions("carts") == versions
 
         release("scale", "statefulset/rollbook-registry", "--replicas=0")
-        release("wait", "--for=delete", "pod/rollbook-registry-0", f"--timeout={TIMEOUT}s")
+        release("wait", "--for=delete", "pod/rollbook-registry-0", f"--timeout={LONG_TIMEOUT}s")
 
     # The provider's registration is now lost, so the registry will return with an empty list.
     try:
@@ -361,7 +361,7 @@ async def test_slices_outlast_an_operator_restart_and_a_registry_outage(
             "--for=jsonpath={.status.phase}=Running",
             "pods",
             "--selector=app.kubernetes.io/component=operator",
-            f"--timeout={TIMEOUT}s",
+            f"--timeout={LONG_TIMEOUT}s",
         )
         assert caller.call("carts") == {port}
         assert services.versions("carts") == versions
@@ -407,14 +407,13 @@ class Comparison:
         wait_until(
             lambda: all(count_successes(self.stage, f"to-{name}") for name in self.NAMES),
             what="requests succeed",
-            seconds=TIMEOUT,
         )
 
     def roll(self):
         old = [f"pod/{pod['metadata']['name']}" for pod in self.stage.pods("orders")]
         self.services.kubectl("rollout", "restart", "deployment/orders")
         self.stage.wait_for_rollout("orders")
-        self.services.kubectl("wait", "--for=delete", *old, f"--timeout={TIMEOUT}s")
+        self.services.kubectl("wait", "--for=delete", *old, f"--timeout={LONG_TIMEOUT}s")
 
     def assert_no_call_failed(self):
         failures = {name: failed_requests(self.stage, [f"to-{name}"]) for name in self.NAMES}
@@ -436,7 +435,7 @@ def test_no_requests_fail_in_rollouts_during_an_outage_and_initial_sync(
     comparison.start_callers(lambda name: f"http://{name}.{namespace}.svc.cluster.local./")
     release("scale", "statefulset/rollbook-registry", "--replicas=0")
     try:
-        release("wait", "--for=delete", "pod/rollbook-registry-0", f"--timeout={TIMEOUT}s")
+        release("wait", "--for=delete", "pod/rollbook-registry-0", f"--timeout={LONG_TIMEOUT}s")
         comparison.roll()
     finally:
         release("scale", "statefulset/rollbook-registry", "--replicas=1")
@@ -508,7 +507,7 @@ async def test_the_charts_restrictions_admit_the_sample_application(registry, se
     assert services.slices("ledger") == []
 
     await wait_for(lambda: len(services.ready("orders")), 3)
-    services.kubectl("rollout", "status", "deployment/caller", f"--timeout={TIMEOUT}s")
+    services.kubectl("rollout", "status", "deployment/caller", f"--timeout={LONG_TIMEOUT}s")
     curl = ("exec", "deployment/caller", "-c", "caller", "--", "curl", "-s", "http://orders/")
     await wait_for(lambda: services.kubectl(*curl, check=False).startswith("{"), expected=True)
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from scenes.callers import TIMEOUT, count_successes, failed_requests
+from scenes.callers import count_successes, failed_requests
 from scenes.stage import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -20,7 +20,7 @@ ADMIN = "services.rollbook.io/orders-admin"
 def test_no_requests_fail_while_a_service_is_renamed(stage, kubectl):
     def start_caller(name, service, way):
         stage.caller(name, service, way=way)
-        wait_until(lambda: count_successes(stage, name), what=f"{name} reaches {service}", seconds=TIMEOUT)
+        wait_until(lambda: count_successes(stage, name), what=f"{name} reaches {service}")
 
     def roll_out(annotations):
         old = {pod["metadata"]["name"] for pod in stage.pods("orders")}
@@ -43,7 +43,7 @@ def test_no_requests_fail_while_a_service_is_renamed(stage, kubectl):
     roll_out({NEW_NAME: "", ADMIN: "9090"})
     assert failed_requests(stage, ["old", "new"]) == []
     # Nothing listens on the admin port, and that affects only its own service.
-    wait_until(lambda: health("orders-admin") == [False, False], what="the port is checked", seconds=60)
+    wait_until(lambda: health("orders-admin") == [False, False], what="the port is checked")
 
     kubectl("-n", stage.namespace, "delete", "pod/old", "--now", "--wait=false")
     before = count_successes(stage, "new")
@@ -65,4 +65,4 @@ def test_no_requests_fail_while_a_service_is_renamed(stage, kubectl):
     }
     stage.apply(registration)
     kubectl("-n", stage.namespace, "label", "pod/new", "role=caller")
-    wait_until(lambda: health("caller") == health("caller-admin") == [True], what="both register", seconds=60)
+    wait_until(lambda: health("caller") == health("caller-admin") == [True], what="both register")

@@ -13,6 +13,7 @@ import urllib.error
 import urllib.request
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from clusters import UnsupportedError
 from scenes import etcd
@@ -84,7 +85,7 @@ async def test_applications_need_only_the_address(install, kubectl, namespace, t
 def test_helm_test_passes_although_anonymous_lookups_are_denied(install, helm):
     address = install("values-nacos-auth.yaml")
     with pytest.raises(urllib.error.HTTPError, match="401"):
-        urllib.request.urlopen(f"http://{address}/services", timeout=30)
+        urllib.request.urlopen(f"http://{address}/services", timeout=TIMEOUT)
     helm("test", "rollbook", f"--namespace={RELEASE_NAMESPACE}")
 
 

@@ -20,6 +20,7 @@ from tests.support.console.html_client import Visitor
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 from tests.support.programs.doc_examples import blocks
+from tests.support.timeouts import TIMEOUT
 
 from clusters import UnsupportedError, testbed
 from scenes.config_center import PASSWORD
@@ -80,7 +81,7 @@ class Gateway:
 
     async def wait_for_status(self, *statuses):
         """Wait until the login page has one of these statuses."""
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while True:
                 with contextlib.suppress(aiohttp.ClientConnectionError):
                     async with self.visit() as browser:
@@ -182,7 +183,7 @@ def denied_logins(gateway, release):
         return [e["address"] for e in events if (e["action"], e["result"]) == ("login", "denied")]
 
     earlier = len(read())
-    return lambda: wait_until(lambda: read()[earlier:], what="a denied login is audited", seconds=30)
+    return lambda: wait_until(lambda: read()[earlier:], what="a denied login is audited")
 
 
 async def test_the_administrator_logs_in_and_receives_a_secure_cookie(browser):
@@ -272,7 +273,6 @@ async def test_the_gateway_follows_a_change_of_ca(gateway, release, tmp_path):
     wait_until(
         lambda: successor.pem.strip() in release.json("get", "configmap", TRUSTED_CAS)["data"]["ca.crt"],
         what="the operator stores the new CA",
-        seconds=150,
     )
     await gateway.wait_for_status(200)
     # A restart closes the Gateway's connections and loads the new certificate.

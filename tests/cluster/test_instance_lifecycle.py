@@ -269,7 +269,6 @@ def test_callers_drop_a_pod_before_its_application_receives_sigterm(stage, kubec
         wait_until(
             lambda: all(any(x.get("event") == "term" for x in sink) for sink in sinks.values()),
             what="every victim's application got TERM",
-            seconds=60,
         )
     _assert_unlisted_before_term(stage, victims, sinks, callers)
 
@@ -333,7 +332,6 @@ def test_requests_from_other_pods_and_deleted_pods_are_rejected(stage, kubectl):
             == "pod_gone"
         ),
         what="the pod is fenced",
-        seconds=30,
     )
     for method, url, body in [
         ("PUT", f"{instance}/beat", None),
@@ -356,20 +354,19 @@ def test_instances_and_their_health_survive_a_registry_crash(stage, kubectl):
     wait_until(
         lambda: _read_saved_health(kubectl, "orders") == set(before.items()),
         what="the Secret contains the current instances",
-        seconds=60,
         every=1.0,
     )
     since = time.time()
     kubectl("-n", RELEASE_NAMESPACE, "delete", "pod", "rollbook-registry-0", "--grace-period=0", "--force")
 
-    wait_until(lambda: _staleness(stage, since)[-1:] == [True], what="the data is marked stale", seconds=30)
+    wait_until(lambda: _staleness(stage, since)[-1:] == [True], what="the data is marked stale")
     status, answer = stage.request("caller", "http://localhost:8849/services/orders")
     assert status == 200
     assert len(answer["instances"]) == 3, "the sidecar should serve cached instances"
     kubectl(
         "-n", RELEASE_NAMESPACE, "wait", "--for=condition=Ready", "pod/rollbook-registry-0", "--timeout=90s"
     )
-    wait_until(lambda: _staleness(stage, since)[-1:] == [False], what="it has reconnected", seconds=30)
+    wait_until(lambda: _staleness(stage, since)[-1:] == [False], what="it has reconnected")
     # Instances cannot be removed until the initial sync completes, which takes one removal timeout.
     wait_until(
         lambda: stage.request("caller", "http://localhost:8849/services/orders")[1]["settled"],
@@ -414,7 +411,6 @@ def test_a_pod_created_during_a_webhook_outage_is_registered_without_a_sidecar(s
                 )["items"]
             ),
             what="the webhook is down",
-            seconds=60,
         )
         stage.orders("orders", replicas=1)
         stage.wait_for_rollout("orders")

@@ -68,9 +68,7 @@ def test_the_tutorial_ends_with_a_rolling_update_without_failed_requests(tutoria
     before, after = (json.loads(output) for step, output in tutorial if step.text == STATS)
     assert after["succeeded"] > before["succeeded"]
     # `rollout status` returns while the last old pod is still draining.
-    wait_until(
-        lambda: "Terminating" not in shell("kubectl -n shop get pods"), what="the old pods stop", seconds=120
-    )
+    wait_until(lambda: "Terminating" not in shell("kubectl -n shop get pods"), what="the old pods stop")
     assert json.loads(shell(STATS))["failed"] == 0
 
 

@@ -100,7 +100,6 @@ def test_ready_pods_stay_in_service_when_the_registry_restarts_without_the_opera
         wait_until(
             lambda: "rollbook-operator" not in release("get", "pods", "--output=name"),
             what="the operator terminates",
-            seconds=120,
             every=1,
         )
         release("delete", "pod", "rollbook-registry-0")

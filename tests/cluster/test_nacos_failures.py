@@ -10,6 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 from websockets.sync.client import connect
 
 from rollbook.protocol import CLIENT_HEADER
@@ -68,7 +69,7 @@ def install(cluster, images, kubectl, helm):
 
 
 def keep_calling_until(load, timestamp):
-    wait_until(lambda: load.calls[-1].sent > timestamp, what="calls continue", seconds=180)
+    wait_until(lambda: load.calls[-1].sent > timestamp, what="calls continue")
     load.wait_for_calls()
 
 
@@ -172,7 +173,7 @@ def test_pod_behind_a_proxy_registers_and_is_protected_while_the_operator_is_dow
         url, subprotocols = f"ws://{registry}:7848{nacos_relay.RELAY_PATH}", [nacos_relay.HTTP_SUBPROTOCOL]
         with connect(url, additional_headers=headers, subprotocols=subprotocols, proxy=None) as relay:
             relay.send(f"POST {make_path(ip)} HTTP/1.1\r\nHost: 127.0.0.1:8848\r\n\r\n".encode())
-            return int(relay.recv(timeout=30).split()[1])
+            return int(relay.recv(timeout=TIMEOUT).split()[1])
 
     def find_address(name, namespace=namespace):
         return kubectl.json("get", "pod", name, namespace=namespace)["status"]["podIP"]

@@ -17,6 +17,7 @@ import pytest
 import yaml
 from tests.support.network.certificates import Authority
 from tests.support.programs.doc_examples import blocks
+from tests.support.timeouts import TIMEOUT
 
 from scenes.java_pods import (
     CALLER_PORT,
@@ -98,7 +99,7 @@ class OldServer:
 
     def call(self, method, path, body=None):
         request = urllib.request.Request(f"http://{self.ip}:8848{path}", body, method=method)
-        with urllib.request.urlopen(request, timeout=30) as response:
+        with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
             return response.read().decode()
 
     def list_clients(self):
@@ -145,7 +146,7 @@ def old_server(rollbook, kubectl, images):
     kubectl.apply(manifest("Namespace", INFRA), manifest("Namespace", SHOP))
     find = ("get", "serviceaccount", "default", "--ignore-not-found")
     for name in (INFRA, SHOP):
-        wait_until(lambda name=name: kubectl(*find, namespace=name), what="a service account", seconds=60)
+        wait_until(lambda name=name: kubectl(*find, namespace=name), what="a service account")
     yield OldServer(kubectl, images["registry"])
     kubectl("delete", "namespace", INFRA, SHOP)
 
@@ -192,7 +193,7 @@ def deploy_and_list_ips(stage, deployments):
     names = [each["metadata"]["name"] for each in deployments]
     stage.apply(*deployments)
     for name in names:
-        stage.wait_for_rollout(name, seconds=280)
+        stage.wait_for_rollout(name)
     return {name: stage.pods(name)[0]["status"]["podIP"] for name in names}
 
 
@@ -215,7 +216,7 @@ def test_applications_move_completely_and_move_back(files, rollbook, old_server,
     assert post(ips["gateway"], CALLER_PORT, "/who") == (429, "blocked"), "only Rollbook has this rule"
     # Each client has kept its namespace, although the first rule for these pods names another.
     for name, namespace in (("gateway", "public"), (PROVIDER, "dev"), ("orders", "public")):
-        wait_until(lambda n=name, ns=namespace: is_registered(ips[n], n, ns), what=name, seconds=60)
+        wait_until(lambda n=name, ns=namespace: is_registered(ips[n], n, ns), what=name)
     assert PROVIDER in rollbook("config", "get", "shop.Greeter", "--group=mapping", "-n", "dev")
     assert old_server.list_clients().isdisjoint(ips.values())
     assert list_warnings(shop) == []
@@ -223,7 +224,7 @@ def test_applications_move_completely_and_move_back(files, rollbook, old_server,
     ips = deploy_and_list_ips(shop, applications(files, is_annotated=False))
     assert read_greetings(ips) == {"Nacos"}
     assert post(ips["gateway"], CALLER_PORT, "/who")[0] not in {0, 429}
-    wait_until(lambda: old_server.list_clients() >= set(ips.values()), what="all clients return", seconds=60)
+    wait_until(lambda: old_server.list_clients() >= set(ips.values()), what="all clients return")
 
 
 def test_a_client_with_an_ip_address_is_named_and_still_becomes_ready(files, rollbook, old_server, shop):
@@ -235,15 +236,13 @@ def test_a_client_with_an_ip_address_is_named_and_still_becomes_ready(files, rol
     }
     client["spec"]["template"]["spec"]["containers"][0]["env"].append(own_address)
     shop.apply(client)
-    (note,) = wait_until(
-        lambda: list_warnings(shop, "OtherNacosServer"), what="an Event", seconds=120, every=1
-    )
+    (note,) = wait_until(lambda: list_warnings(shop, "OtherNacosServer"), what="an Event", every=1)
     print(f"After {time.monotonic() - created_at:.0f} s: {note}")
     assert f"{old_server.ip}:9848 (nacos.infra.svc.cluster.local)" in note
     assert "sets spring.cloud.nacos.discovery.server-addr" in list_warnings(shop, "InjectionWarning")[0]
     assert f"another Nacos server at {old_server.ip}:9848" in rollbook("doctor")
     # The pod has no probe and registers nothing with Rollbook, so its readiness gate has to time out.
-    shop.wait_for_rollout("by-ip", seconds=180)
+    shop.wait_for_rollout("by-ip")
     assert "timed out" in list_warnings(shop, "NotRegistered")[0]
 
 
@@ -255,7 +254,7 @@ def test_the_command_in_a_denial_grants_access(rollbook, shop):
     rollbook("config", "put", "limits.json", "-", "-n", "payments", input="[]")
     shop.pod("reader", "orders.py", {NACOS_CLIENT: "other", "rollbook.io/readiness-gate": "false"})
     assert read() == 403
-    (note,) = wait_until(lambda: list_warnings(shop, "AccessDenied"), what="an Event", seconds=120, every=1)
+    (note,) = wait_until(lambda: list_warnings(shop, "AccessDenied"), what="an Event", every=1)
     rollbook(*shlex.split(note.partition("run: rollbook ")[2]))
     assert read() == 200
 

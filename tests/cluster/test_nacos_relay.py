@@ -13,6 +13,7 @@ import socket
 
 import pytest
 from tests.support.network.certificates import Authority
+from tests.support.timeouts import TIMEOUT
 
 from scenes.java_pods import (
     NACOS_CLIENT,
@@ -106,7 +107,7 @@ def replace_ca(release, authority):
     release("rollout", "restart", "statefulset/rollbook-registry")
     release("rollout", "status", "statefulset/rollbook-registry", "--timeout=300s", timeout=330)
     for replica in replicas(release):
-        with socket.create_connection((replica["status"]["podIP"], 8848), timeout=30) as connection:
+        with socket.create_connection((replica["status"]["podIP"], 8848), timeout=TIMEOUT) as connection:
             authority.trusted().wrap_socket(connection, server_hostname=HOST).close()
 
 
@@ -174,9 +175,7 @@ def test_only_the_annotation_is_needed(
             for name in (PROVIDER, *load.callers):
                 load.kill_sidecar(cluster, name)
         change_greeting(loads, "good afternoon")
-        wait_until(
-            lambda: "outsider" in denials(outsider), what="an AccessDenied Event", seconds=120, every=1
-        )
+        wait_until(lambda: "outsider" in denials(outsider), what="an AccessDenied Event", every=1)
 
         assert_password_is_not_logged(release, migrated)
         replace_ca(release, Authority(tmp_path, framework.__name__))
@@ -221,5 +220,5 @@ def test_instance_of_an_http_client_stays_healthy_while_its_sidecar_crashes_repe
     call("POST", "instance")
     for restarts in (1, 2, 3):
         cluster.host_signal(cluster.node_pid("app", SIDECAR, namespace), signal.SIGKILL)
-        wait_until(lambda n=restarts: count_completed_restarts() == n, what="a restart", seconds=120)
+        wait_until(lambda n=restarts: count_completed_restarts() == n, what="a restart")
         assert [host["healthy"] for host in call("GET", "instance/list")["hosts"]] == [True]

@@ -61,7 +61,7 @@ def list_events(stage, reason):
 
 def publish_real_setting(stage):
     stage.apply(published(stage.namespace, "database: real"))
-    wait_until(lambda: list_events(stage, "ConfigPublished"), what="the ConfigMap is published", seconds=120)
+    wait_until(lambda: list_events(stage, "ConfigPublished"), what="the ConfigMap is published")
 
 
 def run_doctor(release):
@@ -99,7 +99,7 @@ class Application:
         neighbor = {"name": "neighbor", "image": IMAGE, "command": ["sleep", "infinity"]}
         manifest["spec"]["template"]["spec"]["containers"].append(neighbor)
         stage.apply(manifest)
-        (pod,) = wait_until(lambda: stage.pods(name), what=f"the pod of {name} exists", seconds=60)
+        (pod,) = wait_until(lambda: stage.pods(name), what=f"the pod of {name} exists")
         self.pod = pod["metadata"]["name"]
 
     @property
@@ -115,20 +115,20 @@ class Application:
             ip = self.status.get("podIP")
             return ip and post(ip, STEP_PORT, "/step") == (200, step)
 
-        wait_until(has_arrived, what=f"{self.pod} is about to {step}", seconds=240, every=1)
+        wait_until(has_arrived, what=f"{self.pod} is about to {step}", every=1)
 
     def take_step(self, step):
         self.wait_for_step(step)
         assert post(self.status["podIP"], STEP_PORT, "/continue")[0] == 200
 
     def read_database(self):
-        self.stage.wait_for_rollout(self._name, seconds=240)
+        self.stage.wait_for_rollout(self._name)
 
         def read():
             status, text = post(self.status["podIP"], 8080, "/database")
             return status == 200 and text
 
-        return wait_until(read, what=f"{self.pod} serves calls", seconds=120, every=1)
+        return wait_until(read, what=f"{self.pod} serves calls", every=1)
 
     def kill(self, cluster, container="app"):
         restarts = self.find_container(container)["restartCount"]
@@ -138,7 +138,7 @@ class Application:
             status = self.find_container(container)
             return status["restartCount"] > restarts and status["started"]
 
-        wait_until(has_restarted, what=f"{container} restarts in {self.pod}", seconds=60, every=1)
+        wait_until(has_restarted, what=f"{container} restarts in {self.pod}", every=1)
 
     def find_files_with(self, text, container):
         search = f"grep -rls '{text}' /dev/shm /rollbook /root /run /tmp; true"
@@ -194,7 +194,7 @@ def test_application_serves_its_real_setting_or_is_reported(build, mode, shop, r
         assert [restarted.read_database(), across.read_database()] == ["real", "packaged"]
         assert running.status["conditions"] == conditions
         assert running.find_container()["restartCount"] == 0
-        wait_until(lambda: across.pod in list_warned_pods(), what="a Warning Event", seconds=120, every=1)
+        wait_until(lambda: across.pod in list_warned_pods(), what="a Warning Event", every=1)
         assert list_warned_pods().isdisjoint({running.pod, during.pod})
         assert [is_reported(each) for each in (across, running, during)] == [True, False, False]
 
@@ -254,7 +254,7 @@ def test_the_shutdown_wait_of_spring_fits_in_the_default_grace_period(shop, rele
                 "terminated"
             )
 
-        terminated = wait_until(read_exit, what=f"{pod} exits", seconds=90)
+        terminated = wait_until(read_exit, what=f"{pod} exits")
         print(f"{pod} exited after {time.monotonic() - deleted_at:.1f} s")
         kubectl("patch", "pod", pod, "--patch", '{"metadata": {"finalizers": null}}')
         return terminated["exitCode"]

@@ -155,7 +155,6 @@ def test_every_replica_has_the_instances_and_the_records(shop, release):
                 and "Replicated" in str(shop.request("caller", f"{url}/namespaces"))
             ),
             what=f"replica {ordinal} has the instance and the namespace",
-            seconds=30,
         )
 
 
@@ -170,7 +169,6 @@ def test_a_notification_reaches_its_receiver(shop, release):
     wait_until(
         lambda: "announced" in [line["object"] for line in shop.lines("receiver")],
         what="the notification arrives",
-        seconds=60,
     )
 
 
@@ -183,7 +181,7 @@ def test_the_registry_cannot_connect_to_a_nacos_application(shop, release, kubec
         "spring", "orders.py", {"rollbook.io/nacos-client": "other", "rollbook.io/readiness-gate": "false"}
     )
     ports = {"spring": (kubectl.json("get", "pod", "spring", namespace=SHOP)["status"]["podIP"], 8080)}
-    wait_until(lambda: reachable(kubectl.within(SHOP), "caller", ports), what="a connection", seconds=60)
+    wait_until(lambda: reachable(kubectl.within(SHOP), "caller", ports), what="a connection")
     assert not reachable(release, "rollbook-registry-0", ports)
 
 
@@ -193,7 +191,7 @@ def test_a_pod_reaches_the_registry_only_while_it_is_a_client(ports, kubectl, na
     for_everyone = {*PUBLIC, "orders"}
 
     def wait_for_access(expected):
-        wait_until(lambda: reachable(kubectl, "outsider", ports) == expected, what=str(expected), seconds=30)
+        wait_until(lambda: reachable(kubectl, "outsider", ports) == expected, what=str(expected))
 
     assert reachable(kubectl, "outsider", ports) == for_everyone
     kubectl("label", "namespace", namespace, f"{CLIENT_LABEL}=true")

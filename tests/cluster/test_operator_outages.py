@@ -9,6 +9,7 @@ import pytest_asyncio
 import yaml
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
+from tests.support.timeouts import LONG_TIMEOUT
 
 from rollbook.client import Client
 from rollbook_common.kubernetes.kubernetes_api import KubeError
@@ -42,7 +43,7 @@ def healthy(*addresses):
 async def wait_for_permission(kube, *, allowed, **resource):
     """Wait for an RBAC change to take effect, because the API server applies it asynchronously."""
     review = {"user": f"system:serviceaccount:{LEASE_NAMESPACE}:operator", "resourceAttributes": resource}
-    async with asyncio.timeout(120):
+    async with asyncio.timeout(LONG_TIMEOUT):
         while True:
             answer = await kube.request(
                 "POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", body={"spec": review}
@@ -68,7 +69,7 @@ async def test_a_second_operator_takes_over_and_the_first_one_is_ignored(plane, 
 
             first.process.send_signal(signal.SIGCONT)
             await first.wait_for_log_event("superseded")
-            async with asyncio.timeout(120):
+            async with asyncio.timeout(LONG_TIMEOUT):
                 assert await first.process.wait() == 1
             await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
 
@@ -156,7 +157,7 @@ async def test_the_operator_survives_a_temporary_loss_of_its_permissions(
                 "stays", "10.78.0.2", readinessGates=[{"conditionType": "rollbook.io/registered"}]
             )
             await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
-            async with asyncio.timeout(120):
+            async with asyncio.timeout(LONG_TIMEOUT):
                 while "rollbook.io/registered" not in {
                     condition["type"] for condition in (await pods.get("stays"))["status"]["conditions"]
                 }:
@@ -219,7 +220,7 @@ async def test_pods_deleted_during_a_registry_crash_are_not_restored(plane, pods
         uids = {await pods.create("goes", "10.78.0.1"), await pods.create("stays", "10.78.0.2")}
         await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
         entered, before = time.time(), len(seen.states)
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(LONG_TIMEOUT):
             while await first.metric("rollbook_snapshot_timestamp_seconds") < entered:
                 await asyncio.sleep(0.1)
         first.kill()

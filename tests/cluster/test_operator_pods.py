@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 import pytest_asyncio
+from tests.support.timeouts import TIMEOUT
 
 from scenes.local_processes.control_plane import NODE, ControlPlane, until
 
@@ -192,7 +193,7 @@ async def test_operator_writes_only_the_readiness_gate_condition(pods, seen):
     await seen.wait_for_state({"10.77.0.1:8080": True, "10.77.0.2:8080": True})
 
     conditions = {}
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while "rollbook.io/registered" not in conditions:
             conditions = {c["type"]: c["status"] for c in (await pods.get("gated"))["status"]["conditions"]}
     assert conditions == {"ContainersReady": "True", "Ready": "False", "rollbook.io/registered": "True"}

@@ -7,6 +7,7 @@ import time
 import pytest
 from benchmarks.cluster import kwok_nodes
 from benchmarks.harness.machine import cpu_seconds
+from tests.support.timeouts import LONG_TIMEOUT
 
 from scenes.local_processes.control_plane import ControlPlane, Pods, until
 
@@ -14,9 +15,6 @@ PODS = 500
 NODES = 5
 MAX_CPU_SECONDS = 20.0
 """The operator's CPU budget for the burst. It typically uses about 3 seconds."""
-
-TIMEOUT = 300.0
-"""A generous timeout, in seconds, because the machine may be busy."""
 
 
 class Progress:
@@ -37,7 +35,7 @@ def progress():
 @pytest.fixture
 async def plane(kwok, tmp_path):
     # Use long timeouts so that instances do not expire while an operator is starting.
-    timeouts = (f"--unhealthy-after={TIMEOUT:g}", f"--remove-after={TIMEOUT:g}")
+    timeouts = (f"--unhealthy-after={LONG_TIMEOUT:g}", f"--remove-after={LONG_TIMEOUT:g}")
     async with ControlPlane(tmp_path, kwok.kubeconfig, *timeouts) as plane:
         yield plane
 
@@ -59,7 +57,7 @@ async def all_ready(pods):
     """Wait until Kubernetes reports that all pods are ready."""
     ready = set()
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(TIMEOUT):
+        async with asyncio.timeout(LONG_TIMEOUT):
             while len(ready) < PODS:
                 # A watch without a resource version starts by sending all existing pods, so it is safe to
                 # reopen.
@@ -90,18 +88,20 @@ async def test_500_pods_are_registered_and_unaffected_by_an_operator_restart(
             progress.reached("all pods are created")
             await all_ready(pods)
             progress.reached("all are ready")
-            await until(lambda: sum(i.healthy for i in seen.instances) == PODS, "all are listed", TIMEOUT)
+            await until(
+                lambda: sum(i.healthy for i in seen.instances) == PODS, "all are listed", LONG_TIMEOUT
+            )
             progress.reached("all are listed")
             assert cpu_seconds(operator.process.pid) <= MAX_CPU_SECONDS
             assert operator.process.returncode is None
         before, listed = seen.changes, addresses(seen)
         async with plane.operator() as successor:
-            first = await successor.wait_for_log_event("reconciled", TIMEOUT)
+            first = await successor.wait_for_log_event("reconciled", LONG_TIMEOUT)
             progress.reached("the new operator has reconciled")
             assert first["pods"] == first["entries"] == PODS
             # Changes arrive in order, so this one confirms that all earlier changes have been delivered.
             await pods.edit("p-0", annotations={"rollbook.io/register": "false"})
-            await until(lambda: len(seen.instances) == PODS - 1, "the newest change", TIMEOUT)
+            await until(lambda: len(seen.instances) == PODS - 1, "the newest change", LONG_TIMEOUT)
             await until(lambda: seen.changes > before, "the subscriber is notified")
             # kwok may act on a stale copy of a pod and assign it a new address, which causes two changes.
             moved = len(addresses(seen) - listed)

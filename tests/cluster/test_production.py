@@ -12,6 +12,7 @@ import urllib.request
 
 import pytest
 from tests.support.network.certificates import Authority
+from tests.support.timeouts import TIMEOUT
 
 from clusters import ClusterError, UnsupportedError
 from scenes.config_center import PASSWORD
@@ -155,7 +156,7 @@ class Installation:
         context = self.authority.trusted()
         context.check_hostname = False  # This machine cannot resolve the Service's name.
         headers = {"Authorization": f"Bearer {token}"} if token else {}
-        connection = http.client.HTTPSConnection(self.ip, 8848, timeout=30, context=context)
+        connection = http.client.HTTPSConnection(self.ip, 8848, timeout=TIMEOUT, context=context)
         with contextlib.closing(connection):
             connection.request(method, path, body and json.dumps(body), headers)
             response = connection.getresponse()
@@ -205,7 +206,7 @@ def test_the_steps_of_the_readme_work(production, helm):
     (endpoint,) = production.kubectl.json("get", "servicemonitor", "rollbook-registry")["spec"]["endpoints"]
     assert (endpoint["scheme"], endpoint["tlsConfig"]["serverName"]) == ("https", HOST)
     assert "rollbook_instances" in production.request("GET", endpoint["path"])[1]
-    with urllib.request.urlopen(f"http://{ip}:8850/metrics", timeout=30) as response:
+    with urllib.request.urlopen(f"http://{ip}:8850/metrics", timeout=TIMEOUT) as response:
         assert b"rollbook_" in response.read()
     helm("test", "rollbook", namespace=RELEASE_NAMESPACE)
 
@@ -291,7 +292,7 @@ def test_an_anonymous_client_is_kept_out(production):
     assert production.request("POST", f"{login}claimed-first")[0] == 403
     assert production.request("POST", f"{login}{PASSWORD}")[0] == 200
     with pytest.raises((OSError, http.client.HTTPException)):
-        urllib.request.urlopen(f"http://{production.ip}:8848/readyz", timeout=30)
+        urllib.request.urlopen(f"http://{production.ip}:8848/readyz", timeout=TIMEOUT)
 
 
 def test_a_pod_in_another_namespace_is_kept_out(production, kubectl, namespace):
@@ -319,9 +320,7 @@ def test_a_pod_in_another_namespace_is_kept_out(production, kubectl, namespace):
     )
 
     def wait_for_denial(*arguments, text="--kubernetes-namespaces"):
-        wait_until(
-            lambda: text in kubectl(*arguments, check=False), what=f"a denial in {arguments}", seconds=90
-        )
+        wait_until(lambda: text in kubectl(*arguments, check=False), what=f"a denial in {arguments}")
 
     for kind in specs:
         wait_for_denial("get", kind, "orders", "--output=jsonpath={.status}")

@@ -16,6 +16,7 @@ import aiohttp
 import pytest
 from tests.support.network.certificates import Authority
 from tests.support.programs.processes import RegistryProcess
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from rollbook.client import Client
 from rollbook.errors import Problem
@@ -194,7 +195,7 @@ async def test_rbac_permissions_are_necessary_and_sufficient(
         async def serve():
             async with part("webhook", "--https-port=0") as webhook, restore_permissions(recorder, webhook):
                 await webhook.wait_for_log_event("certificate_served")
-                async with asyncio.timeout(60):
+                async with asyncio.timeout(TIMEOUT):
                     while policies - recorder.used:
                         await asyncio.sleep(0.05)
 
@@ -206,7 +207,7 @@ async def test_rbac_permissions_are_necessary_and_sufficient(
             await corrupt_certificate(kube, release)
             await serve()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(120):
+                async with asyncio.timeout(LONG_TIMEOUT):
                     while recorder.withheld or permissions - recorder.used:
                         await exercise_operator(kube, namespace)
                         await delete_lease(kube, release)
@@ -362,7 +363,7 @@ async def test_upgrades_keep_the_certificate_and_uninstalling_leaves_nothing(
         assert await read_certificates() == before
 
     release.uninstall()
-    async with asyncio.timeout(90):
+    async with asyncio.timeout(LONG_TIMEOUT):
         while left := await asyncio.to_thread(
             leftover_objects, kubectl, name=release.name, namespace=release.name
         ):
@@ -420,7 +421,7 @@ async def webhook_process(release, recorder, kube, namespace, tmp_path):
         await kube.request("PATCH", path, body=change, content_type=JSON_PATCH)
         # Wait for the API server to pick up the new configuration.
         dry = {"dryRun": "All"}
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while True:
                 made = await kube.request(
                     "POST", f"/api/v1/namespaces/{namespace}/pods", body=make_pod("probe"), params=dry
@@ -466,7 +467,7 @@ async def test_webhook_injects_a_valid_sidecar_into_selected_pods_only(webhook_p
         body=[{"op": "add", "path": "/metadata/labels/rollbook.io~1inject", "value": "false"}],
         content_type=JSON_PATCH,
     )
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         while (
             "initContainers"
             in (await kube.request("POST", pods, body=make_pod("left-out"), params={"dryRun": "All"}))["spec"]
@@ -512,7 +513,7 @@ async def test_an_injected_sidecar_meets_the_namespaces_policies(webhook_process
         await kube.request("POST", f"{own}/{kind}", body={"metadata": {"name": "all"}, "spec": spec})
     # The quota applies once its controller has seen it. The webhook receives it a moment later.
     why = ""
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while not why:
             with contextlib.suppress(KubeError):
                 why = (await make("1"))["metadata"]["annotations"].get("status.rollbook.io/no-sidecar", "")

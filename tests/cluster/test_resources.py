@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 import yaml
 from tests.support.programs.doc_examples import blocks
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_common.kubernetes.kubernetes_api import MERGE_PATCH, KubeError
 from rollbook_operator.core.resource_kinds import API_PATH, ResourceKind
@@ -113,7 +114,7 @@ class Resources:
     async def get(self, kind, name):
         return await self.kube.get(self.path(kind, name))
 
-    async def until(self, kind, name, seconds=60.0, pods=None, **wanted):
+    async def until(self, kind, name, seconds=TIMEOUT, pods=None, **wanted):
         """Wait until each named condition has the given status or reason and, if given, `pods` matches."""
         async with asyncio.timeout(seconds + 5):
             for _ in range(int(seconds * 10)):
@@ -144,7 +145,7 @@ async def registry_records(plane, path, service):
     return [s["settings"] for s in body["services"] if s["service"] == service]
 
 
-async def wait_for_records(plane, path, service, wanted, seconds=60.0):
+async def wait_for_records(plane, path, service, wanted, seconds=TIMEOUT):
     for _ in range(int(seconds * 10)):
         found = await registry_records(plane, path, service)
         if len(found) == wanted:

@@ -53,7 +53,6 @@ def test_a_sidecar_lists_the_instances_of_custom_resources(stage, kubectl):
     wait_until(
         lambda: [i["healthy"] for i in listed("plain")["instances"]] == [True],
         what="the pod without annotations is listed and healthy",
-        seconds=60,
     )
     kubectl("-n", stage.namespace, "delete", "svcreg,extinst,svcpol", "--all", "--timeout=20s")
     stage.wait_for_instances("caller", lambda seen: seen == {}, "nothing", 30)

@@ -43,7 +43,7 @@ def wait_for_refusal(release):
             return None
         return log if "cannot_start" in log else None
 
-    return wait_until(refusal, what="the registry refuses to start", seconds=180, every=1)
+    return wait_until(refusal, what="the registry refuses to start", every=1)
 
 
 def records(release, *arguments, given=None):
@@ -63,7 +63,6 @@ def test_configurations_survive_rollbacks_and_moves_between_sqlite_and_etcd(
         wait_until(
             lambda: stage.config_digests("reader", "orders.yaml") == [md5(content)],
             what="the sidecar has written the file",
-            seconds=120,
         )
 
     with config_center(cluster, kubectl, helm, *SMALL) as registry:
@@ -120,7 +119,7 @@ def test_a_registry_without_a_volume_does_not_start_empty_after_a_rollback(clust
         assert release(*notice) == ""
         roll_back(helm, 2)
         assert release(*notice) != ""
-    wait_until(lambda: release(*notice) == "", what="uninstalling removes the notice", seconds=60)
+    wait_until(lambda: release(*notice) == "", what="uninstalling removes the notice")
 
 
 @pytest.mark.parametrize("program", ["helm3", "helm"])

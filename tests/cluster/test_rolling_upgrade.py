@@ -130,7 +130,7 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
         published = len(publisher.acknowledged)
 
         change()
-        wait_until(lambda: has_settled(kubectl, tag), what=f"all pods run {tag}", seconds=300, every=1)
+        wait_until(lambda: has_settled(kubectl, tag), what=f"all pods run {tag}", every=1)
 
         assert_every_replica_returns(registry, responses)
         assert export_settled_records(registry) == records
@@ -171,7 +171,6 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
     wait_until(
         lambda: stage.config_digests("reader", COUNTER) == [md5(publisher.acknowledged[COUNTER])],
         what="the file contains the last publish",
-        seconds=60,
     )
     published = {f"/configs/{data_id}": content for data_id, content in publisher.acknowledged.items()}
     assert_every_replica_returns(registry, published)

@@ -11,6 +11,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 from click.testing import CliRunner
 from tests.support.programs.terminal import TerminalProcess
+from tests.support.timeouts import TIMEOUT
 
 from clusters.tools import run, tool_env
 from rollbook_cli.commands import main
@@ -70,7 +71,6 @@ class Fleet:
         wait_until(
             lambda: [(c["md5"], c["state"], c["health"]) for c in self.list_clients()] == wanted,
             what=f"{self.size} healthy pods have {content!r}",
-            seconds=180,
         )
 
     def list_restarted(self):
@@ -113,7 +113,7 @@ def test_a_rollout_stops_at_the_first_crash_and_a_good_one_reaches_all_pods(flee
     assert [step["ips"] for step in result["steps"]] == [[victim]]
     (pod,) = (pod["metadata"]["name"] for pod in stage.pods(SERVICE) if pod["status"]["podIP"] == victim)
     assert pod in result["failure"]["client"]
-    assert wait_until(fleet.list_restarted, what="the application crashes", seconds=60) == [victim]
+    assert wait_until(fleet.list_restarted, what="the application crashes") == [victim]
     fleet.wait_for_content("pool: 1")
     assert {c["ip"] for c in fleet.list_clients() if (c["ip"], c["since"]) not in confirmed} == {victim}
 
@@ -129,7 +129,6 @@ def test_a_rollout_stops_at_the_first_crash_and_a_good_one_reaches_all_pods(flee
         selected = wait_until(
             lambda: [c["name"] for c in fleet.list_clients() if c["gray"] == "beta"],
             what="a step",
-            seconds=60,
         )
         kubectl("delete", "pod", selected[0].partition("(")[2][:-1], "--wait=false", namespace=namespace)
         code, result = running.result()
@@ -152,7 +151,7 @@ def test_pods_that_connect_from_one_address_are_selected_and_judged_separately(f
     code, result = fleet.roll_out("pool: 0")
     assert (code, [step["clients"] for step in result["steps"]]) == (1, [1])
     assert result["failure"]["reason"] == "its instance turned unhealthy"
-    assert len(wait_until(fleet.list_restarted, what="the application crashes", seconds=60)) == 1
+    assert len(wait_until(fleet.list_restarted, what="the application crashes")) == 1
 
 
 @pytest.mark.thorough
@@ -215,11 +214,11 @@ def test_the_operator_stops_a_harmful_config_map_and_finishes_a_good_one_after_a
 
     harmful = apply("pool: 0")
     assert wait(harmful) == 1
-    (victim,) = wait_until(fleet.list_restarted, what="the application crashes", seconds=60)
+    (victim,) = wait_until(fleet.list_restarted, what="the application crashes")
     fleet.wait_for_content("pool: 1")
     assert {c["ip"] for c in fleet.list_clients() if (c["ip"], c["since"]) not in confirmed} == {victim}
     (pod,) = (pod["metadata"]["name"] for pod in stage.pods(SERVICE) if pod["status"]["podIP"] == victim)
-    (failure,) = wait_until(lambda: list_events("ConfigRolloutFailed"), what="an Event", seconds=30)
+    (failure,) = wait_until(lambda: list_events("ConfigRolloutFailed"), what="an Event")
     assert f"({pod}) at {victim}: its instance turned unhealthy" in failure
     assert kubectl("get", "configmap", "app", "-o", "yaml", namespace=stage.namespace) == harmful
 
@@ -227,7 +226,6 @@ def test_the_operator_stops_a_harmful_config_map_and_finishes_a_good_one_after_a
     wait_until(
         lambda: sum(c["gray"] == "beta" for c in fleet.list_clients()) == 2,
         what="the second step",
-        seconds=90,
     )
     kubectl("delete", "pod", "-l", "app.kubernetes.io/component=operator", namespace=RELEASE_NAMESPACE)
     assert wait(good) == 0
@@ -288,7 +286,8 @@ def test_helm_upgrades_are_verified_at_startup_and_neither_a_restore_nor_an_outa
         pods = [pod for pod in stage.pods(SERVICE) if "deletionTimestamp" not in pod["metadata"]]
         requests = [Request(f"http://{pod['status']['podIP']}:8080", method=method) for pod in pods]
         return [
-            build_opener(ProxyHandler({})).open(request, timeout=10).read().decode() for request in requests
+            build_opener(ProxyHandler({})).open(request, timeout=TIMEOUT).read().decode()
+            for request in requests
         ]
 
     def break_pods():
@@ -296,7 +295,6 @@ def test_helm_upgrades_are_verified_at_startup_and_neither_a_restore_nor_an_outa
         wait_until(
             lambda: {client["health"] for client in fleet.list_clients()} == {"unhealthy"},
             what="all pods are unready",
-            seconds=60,
         )
 
     def read_served():
@@ -309,7 +307,7 @@ def test_helm_upgrades_are_verified_at_startup_and_neither_a_restore_nor_an_outa
 
     # The running pods ignore the harmful content, but the first new pod crashes.
     upgrade(0)
-    wait_until(lambda: read_served()[1], what="a gray release", seconds=30)
+    wait_until(lambda: read_served()[1], what="a gray release")
     backup = fleet.registry.records("export")
     code, output = wait()
     assert (code, "a container in its pod restarted" in output) == (1, True)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from benchmarks.cluster import kwok_nodes
+from tests.support.timeouts import TIMEOUT
 
 from clusters import ClusterError, machine, until
 from clusters.daemons import process_ids, start_time
@@ -124,7 +125,7 @@ def service(name: str, target: str) -> dict:
     }
 
 
-def ready(kubectl, namespace: str, name: str, seconds: int = 60) -> None:
+def ready(kubectl, namespace: str, name: str, seconds: int = TIMEOUT) -> None:
     kubectl("wait", "--for=condition=Ready", f"pod/{name}", f"--timeout={seconds}s", namespace=namespace)
 
 

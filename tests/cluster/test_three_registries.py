@@ -10,6 +10,7 @@ import urllib.parse
 import urllib.request
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from clusters.tools import CommandError
 from scenes import etcd
@@ -62,7 +63,7 @@ def register_persistent_instance(address, service, ip):
     """Register a persistent instance through the Nacos API, which needs no login here."""
     query = urllib.parse.urlencode({"serviceName": service, "ip": ip, "port": 80, "ephemeral": "false"})
     request = urllib.request.Request(f"http://{address}:8848/nacos/v1/ns/instance?{query}", method="POST")
-    with urllib.request.urlopen(request, timeout=10) as answer:
+    with urllib.request.urlopen(request, timeout=TIMEOUT) as answer:
         assert answer.read() == b"ok"
 
 
@@ -103,7 +104,7 @@ def test_scaling_from_one_registry_to_three_keeps_durable_records(
     exec_in_registry(kubectl, "rollbook-records", "import", given=records)
     # Right after its restart, the single registry lists only the clients that have reconnected so far.
     whole = frozenset((f"{ip}:8080", True) for ip in ips)
-    wait_until(lambda: Lookups(address, "orders").fetch() == whole, what="all clients reconnect", seconds=60)
+    wait_until(lambda: Lookups(address, "orders").fetch() == whole, what="all clients reconnect")
     with Lookups(address, "orders") as plain, Lookups(address, "printers") as persistent:
         upgrade(helm, *HA)
     for lookups in (plain, persistent):
@@ -194,7 +195,7 @@ def test_new_replica_copies_thousands_of_records_from_etcd(three_registries, kub
         with contextlib.suppress(CommandError):  # A checkpoint may be in progress.
             return int(exec_in_registry(kubectl, "python", "-c", count, ordinal=2)) == len(titles)
 
-    wait_until(copied, what="the copy contains all records", seconds=60, every=1)
+    wait_until(copied, what="the copy contains all records", every=1)
     log = kubectl("logs", "rollbook-registry-2", "-c", "registry", namespace=RELEASE_NAMESPACE)
     assert "io_error" not in log
 

@@ -8,6 +8,7 @@ import shutil
 from collections import Counter
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters import UnsupportedError
 from clusters.tools import CommandError
@@ -21,7 +22,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 SERVICE = "split-orders"
 STABLE, CANARY = f"{SERVICE}-v1", f"{SERVICE}-v2"
 REGISTRY = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-0:8848/proxy"
-TIMEOUT = 300
 
 # Random picks fall outside this range less than once in a million samples. If the weights were not
 # recalculated when the canary scales, its share would be 13.6%. The proxy interleaves its picks evenly, so
@@ -111,7 +111,7 @@ class Callers:
             print(new)
             return all(is_enough(name, calls) for name, calls in new.items()) and new
 
-        return wait_until(poll, what="every caller makes the expected calls", seconds=TIMEOUT, every=1)
+        return wait_until(poll, what="every caller makes the expected calls", seconds=LONG_TIMEOUT, every=1)
 
     def measure_canary_shares(self, sizes):
         canaries = self._stage.ips(CANARY)
@@ -160,24 +160,25 @@ async def test_every_caller_follows_a_canary_release(files, java, stage, kubectl
             policy(5), deployment("v1", replicas=3, files=files), deployment("v2", replicas=1, files=files)
         )
         for name in (STABLE, CANARY):
-            stage.wait_for_rollout(name, TIMEOUT)
-        wait_until(is_split, what="the split applies to four healthy pods", seconds=TIMEOUT, every=1)
+            stage.wait_for_rollout(name, LONG_TIMEOUT)
+        wait_until(is_split, what="the split applies to four healthy pods", seconds=LONG_TIMEOUT, every=1)
         stage.apply(caller(SERVICE, files, {"grpcio": ["python", "/files/driver.py"]}))
         stage.caller("proxy", SERVICE, way="proxy")
-        kubectl("-n", stage.namespace, "wait", "--for=condition=Ready", "pod/caller", f"--timeout={TIMEOUT}s")
+        kubectl(
+            "-n", stage.namespace, "wait", "--for=condition=Ready", "pod/caller", f"--timeout={LONG_TIMEOUT}s"
+        )
 
     def release():
         callers.check_five_percent()
 
         stage.apply(deployment("v2", replicas=3, files=files))
-        stage.wait_for_rollout(CANARY, TIMEOUT)
+        stage.wait_for_rollout(CANARY, LONG_TIMEOUT)
         callers.check_five_percent()
 
         stage.apply(policy(100))
         wait_until(
             lambda: set(callers.measure_canary_shares(dict.fromkeys(SAMPLE_SIZES, 100)).values()) == {1},
             what="the canary receives every call",
-            seconds=TIMEOUT,
         )
 
         stage.apply(policy(5.01))
@@ -211,13 +212,13 @@ def test_a_split_survives_the_loss_of_the_registry_while_the_operator_is_down(st
         release("wait", "--for=delete", "pod", "-l", "app.kubernetes.io/component=operator", "--timeout=120s")
         register(1)
         release("delete", "pod", "rollbook-registry-0")
-        release("rollout", "status", "statefulset/rollbook-registry", f"--timeout={TIMEOUT}s")
+        release("rollout", "status", "statefulset/rollbook-registry", f"--timeout={LONG_TIMEOUT}s")
         register(2)  # Only the canary registers with the new pod.
         listed = json.loads(kubectl("get", "--raw", f"{instances}/list?serviceName={service}"))
         assert [host["port"] for host in listed["hosts"]] == [1]
     finally:
         release("scale", "deployment/rollbook-operator", "--replicas=1")
-        release("rollout", "status", "deployment/rollbook-operator", f"--timeout={TIMEOUT}s")
+        release("rollout", "status", "deployment/rollbook-operator", f"--timeout={LONG_TIMEOUT}s")
 
 
 def test_api_server_rejects_more_than_100_percent(rollbook, kubectl, namespace):

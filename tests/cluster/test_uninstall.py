@@ -18,4 +18,4 @@ def test_uninstalling_leaves_only_the_custom_resource_definitions(rollbook, helm
         print("still there:", left)
         return not left
 
-    wait_until(nothing_left, what="nothing is left", seconds=90, every=1.0)
+    wait_until(nothing_left, what="nothing is left", every=1.0)

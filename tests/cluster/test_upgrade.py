@@ -90,7 +90,6 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm,
     wait_until(
         lambda: stage.config_digests("reader", "orders.yaml", "large.yaml") == list(map(md5, contents)),
         what="the files contain the new content",
-        seconds=60,
     )
     assert [
         state.instances for state in stage.seen("watcher")[states_seen:] if state.instances != instances
@@ -100,7 +99,7 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm,
     def old_pods_are_gone():
         return "deletionTimestamp" not in kubectl("get", "pods", "-o", "json", namespace=RELEASE_NAMESPACE)
 
-    wait_until(old_pods_are_gone, what="the previous release's webhook has stopped", seconds=120)
+    wait_until(old_pods_are_gone, what="the previous release's webhook has stopped")
     kubectl("rollout", "restart", "deployment/orders", namespace=namespace)
     stage.wait_for_rollout("orders")
     assert image_tags(stage.pods("orders")) == {"dev"}

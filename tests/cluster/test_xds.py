@@ -10,6 +10,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters import UnsupportedError
 from scenes.grpc_pods import GRPC_PORT, caller, grpc_files, servers
@@ -21,7 +22,6 @@ from sdks import GRPC_BUILDS, MissingError
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 REGISTRY = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-0:8848/proxy"
-TIMEOUT = 300
 
 
 @pytest.fixture
@@ -62,22 +62,22 @@ def test_no_grpc_calls_fail_during_rolling_updates(files, stage, kubectl, namesp
             wait_until(
                 lambda library=library: set(results(library)[-20:]) == expected,
                 what=f"{library} calls the current pods",
-                seconds=TIMEOUT,
+                seconds=LONG_TIMEOUT,
                 every=0.5,
             )
 
     stage.apply(servers(service, files))
-    stage.wait_for_rollout(service, TIMEOUT)
-    wait_until(is_registered, what="a server is registered and healthy", seconds=TIMEOUT)
+    stage.wait_for_rollout(service, LONG_TIMEOUT)
+    wait_until(is_registered, what="a server is registered and healthy")
     stage.apply(caller(service, files, commands))
-    kubectl("wait", "--for=condition=Ready", "pod/caller", f"--timeout={TIMEOUT}s", namespace=namespace)
+    kubectl("wait", "--for=condition=Ready", "pod/caller", f"--timeout={LONG_TIMEOUT}s", namespace=namespace)
     wait_until_only_current_pods_are_called()
 
     for _ in range(3):
         old = [f"pod/{pod['metadata']['name']}" for pod in stage.pods(service)]
         kubectl("rollout", "restart", f"deployment/{service}", namespace=namespace)
-        stage.wait_for_rollout(service, TIMEOUT)
-        kubectl("wait", "--for=delete", *old, f"--timeout={TIMEOUT}s", namespace=namespace)
+        stage.wait_for_rollout(service, LONG_TIMEOUT)
+        kubectl("wait", "--for=delete", *old, f"--timeout={LONG_TIMEOUT}s", namespace=namespace)
         wait_until_only_current_pods_are_called()
 
     for library in libraries:

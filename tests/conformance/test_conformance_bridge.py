@@ -14,7 +14,7 @@ from sdks import RestartableRegistry
 from sdks.frameworks import APPLICATION_LEVEL, INTERFACE, Applications, wait_for_providers
 from sdks.registry_process import until
 
-pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.thorough
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import Entry
 from sdks import KINDS, SdkError, addresses, entry
@@ -20,7 +21,7 @@ async def wait_for_ports_everywhere(client_pool, registry, session, service, *po
         service, lambda seen: sorted(i["port"] for i in seen) == sorted(ports)
     )
     subscription = await session.subscribe(service)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         await subscription.wait_for(lambda seen: sorted(i.port for i in seen) == sorted(ports))
 
 

@@ -14,6 +14,7 @@ from benchmarks.fleet import load
 from benchmarks.fleet.installation import OPERATOR_ACCOUNT, open_installation
 from benchmarks.fleet.restart import restart_server
 from tests.support.kubernetes.rollbook_processes import Sidecar
+from tests.support.timeouts import LONG_TIMEOUT
 
 from rollbook import Client
 from sdks import SdkError, until
@@ -24,8 +25,6 @@ PODS = {
     "provider": load.Pod("11111111-2222-3333-4444-555555555555", "127.2.0.1"),
     "caller": load.Pod("11111111-2222-3333-4444-666666666666", "127.2.0.2"),
 }
-PATIENCE = 240.0
-"""Seconds to wait for the fleet. The limit is generous, because other tests may share the machine."""
 
 
 async def start_application(name, installation, stack, clients, directory):
@@ -83,7 +82,7 @@ async def test_spring_applications_fail_no_call_while_the_registry_restarts_amon
         fleet = await stack.enter_async_context(
             installation.run_fleet(FLEET_SIZE, other_pods=list(PODS.values()))
         )
-        assert await fleet.wait_until_ready(PATIENCE), fleet.last_error
+        assert await fleet.wait_until_ready(LONG_TIMEOUT), fleet.last_error
         provider, caller = [
             await start_application(name, installation, stack, own_clients, tmp_path) for name in PODS
         ]
@@ -97,7 +96,7 @@ async def test_spring_applications_fail_no_call_while_the_registry_restarts_amon
         responses = []
         async with asyncio.TaskGroup() as tasks:
             restarting = tasks.create_task(
-                restart_server(installation, fleet, downtime=10, patience=PATIENCE, watch=20)
+                restart_server(installation, fleet, downtime=10, patience=LONG_TIMEOUT, watch=20)
             )
             while not restarting.done():
                 responses.append(await call_provider(caller))

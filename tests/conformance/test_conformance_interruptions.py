@@ -6,6 +6,7 @@ import asyncio
 import time
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from sdks import GRPC, KINDS, entry
 
@@ -116,7 +117,9 @@ async def test_clients_recover_after_a_long_network_outage(start_registry, start
     proxy.resume_forwarding()
     # nacos-sdk-python checks only every 30 s whether it must register again.
     await registry.wait_for_native_instances(
-        service, lambda seen: sorted(i["port"] for i in seen if i["healthy"]) == all_ports, timeout=75
+        service,
+        lambda seen: sorted(i["port"] for i in seen if i["healthy"]) == all_ports,
+        timeout=LONG_TIMEOUT,
     )
     other = await client_pool.start_client("go")
     await other.register(service, entry(9))

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from sdks import entry, until
 
@@ -88,4 +89,4 @@ async def test_a_go_client_receives_configurations_after_a_move(start_registry, 
     await move(registry)
     await until(lambda: list_connections(registry), before.isdisjoint)
     await publish("a: 2")
-    await client.sees_text("app.yaml", "a: 2", timeout=30)
+    await client.sees_text("app.yaml", "a: 2", timeout=TIMEOUT)

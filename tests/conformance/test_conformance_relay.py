@@ -9,7 +9,8 @@ import pytest_asyncio
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.kubernetes.rollbook_processes import Sidecar
 from tests.support.network.certificates import Authority
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
+from tests.support.timeouts import until
 
 from rollbook import Entry
 from rollbook.model.identifiers import ServiceKey

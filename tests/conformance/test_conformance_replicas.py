@@ -6,6 +6,8 @@ import asyncio
 import itertools
 from functools import partial
 
+from tests.support.timeouts import LONG_TIMEOUT
+
 from sdks import GRPC, KINDS, entry, until
 
 TIMES = ("--beat-interval", "2s", "--unhealthy-after", "8s", "--remove-after", "16s")
@@ -32,7 +34,9 @@ async def test_discovery_works_across_replicas_and_survives_a_replica_crash(repl
     await three.all[0].stop(kill=True)
     for survivor in three.all[1:]:
         # Until the killed replica's leases expire, they would hide a client's failure to register again.
-        await until(partial(survivor.ask, "GET", "/cluster"), lambda seen: "0" not in seen[1]["streams"], 120)
+        await until(
+            partial(survivor.ask, "GET", "/cluster"), lambda seen: "0" not in seen[1]["streams"], LONG_TIMEOUT
+        )
     await three.wait_for_instances_on_all(service, all_healthy)
     for kind, client in clients.items():
         for seen in client.seen(service)[received[kind] :]:
@@ -71,7 +75,7 @@ async def test_configurations_stay_consistent_while_replicas_are_killed_in_turn(
         last = await publish(three.all[number - 1])
         await killed.start()
         await three.ready(killed)
-    await asyncio.gather(*(client.sees_text("app.yaml", last, timeout=75) for client in clients))
+    await asyncio.gather(*(client.sees_text("app.yaml", last, timeout=LONG_TIMEOUT) for client in clients))
     for client in clients:
         assert await client.get_config("app.yaml") == last
         assert await client.get_config("same.yaml") == same

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import Client, Entry
 from sdks import KINDS, entry, until
@@ -34,7 +35,7 @@ async def test_clients_restore_all_instances_after_a_restart(start_registry, ser
         await clients["go"].batch(f"{service}-b", entry(201), entry(202))
         all_ports = sorted([*ports.values(), 100])
         await asyncio.gather(*(client.sees_ports(service, *all_ports) for client in clients.values()))
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(TIMEOUT):
             await subscription.wait_for(lambda seen: len(seen) == len(all_ports))
 
         async def watch():

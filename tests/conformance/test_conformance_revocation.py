@@ -9,6 +9,7 @@ import sys
 import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import PodApplication, Sidecar
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import Client
 from rollbook.model import Entry
@@ -167,9 +168,9 @@ async def test_clients_on_every_replica_survive_a_store_outage_but_not_a_passwor
             lambda: three.all[0].ask("PUT", "/nacos/v1/auth/users", **change),
             lambda response: response[0] == 200,
         )
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT):
             await asyncio.gather(*(session.wait_disconnected() for session in sessions))
-        await until(lambda: list_subscribed_connections(three.all), lambda found: not found, timeout=20)
+        await until(lambda: list_subscribed_connections(three.all), lambda found: not found)
         await open_session(three.all[2], ADMIN, 101)
         await until(list_ports, [100, 101].__eq__)
         for client in clients:

@@ -8,7 +8,7 @@ from tests.support.sidecar.proxy_peers import Backend, answer
 from rollbook_operator.core.spring_variables import RIBBON_VARIABLE
 from sdks import Sdk, entry, until
 
-pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.thorough
 
 
 async def test_ribbon_follows_each_change_well_within_its_default_interval(start_registry, tmp_path):

@@ -20,6 +20,7 @@ import aiohttp
 import grpc
 import grpc.aio
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_common.nacos.payload import Payload, decode_payload, encode_payload
 from sdks.registry_process import GRPC_PORT_OFFSET
@@ -108,7 +109,7 @@ async def compare_message(stream, kind, wanted):
     """
     found = ["no message received"]
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(TIMEOUT):
             while found:
                 payload = decode_payload(await stream.read())
                 found = compare_payload(payload, kind, wanted)
@@ -128,7 +129,7 @@ async def test_grpc_messages_match_nacos_recordings(start_registry):
         ask = channel.unary_unary("/Request/request")
         stream = channel.stream_stream("/BiRequestStream/requestBiStream")()
         for step in GRPC_SESSION:
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(TIMEOUT):
                 if "receive" in step:
                     found = await compare_message(stream, step["receive"], step["json"])
                 elif "send" in step:
@@ -176,7 +177,7 @@ async def test_udp_pushes_match_nacos_recordings(start_registry):
                 while found:
                     # Skip intermediate pushes, which reflect only some of the registrations.
                     try:
-                        async with asyncio.timeout(10):
+                        async with asyncio.timeout(TIMEOUT):
                             data, sender = await loop.sock_recvfrom(udp_socket, 1 << 16)
                     except TimeoutError:
                         pytest.fail("\n".join(found))

@@ -39,7 +39,7 @@ async def test_spring_applications_discover_and_call_each_other_and_deregister(
     await until(lambda: stock.do("status"), lambda status: status == "UP")
 
     await stock.close()
-    await registry.wait_for_native_instances(names[1], lambda seen: seen == [], timeout=10)
+    await registry.wait_for_native_instances(names[1], lambda seen: seen == [])
     await until(ports, lambda seen: seen == [])
 
 

@@ -13,6 +13,7 @@ import pytest
 from tests.support.kubernetes.rollbook_processes import Sidecar
 from tests.support.network.ports import free_port
 from tests.support.sidecar.proxy_peers import Backend, answer
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_operator.core.spring_variables import CACHE_VARIABLE, RIBBON_VARIABLE
 from sdks import Sdk
@@ -57,7 +58,7 @@ async def test_a_caller_follows_a_split_from_zero_to_everything(start_registry, 
 
     async def wait_for_share(expected, tolerance):
         """A failed call raises an exception, so every transition is also checked for failures."""
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while await measure_share(200) != pytest.approx(expected, abs=tolerance):
                 pass
 

@@ -20,7 +20,7 @@ async def wait_for_poll(proxy, polls):
     async def seen():
         return proxy.polls
 
-    return await until(seen, lambda n: n > polls, 30)
+    return await until(seen, lambda n: n > polls)
 
 
 async def test_a_change_is_pushed_without_a_poll(

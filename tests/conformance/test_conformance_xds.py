@@ -14,6 +14,7 @@ import pytest
 import pytest_asyncio
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import LoggedProcess
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import Client, Entry
 from rollbook_common.grpc.xds_bootstrap import make_xds_bootstrap
@@ -200,7 +201,7 @@ async def test_unknown_service_fails_only_its_own_calls_until_it_appears(client,
 async def test_as_many_calls_can_be_in_flight_as_on_a_direct_connection(client, session, service):
     count = 1200  # gRPC's circuit breaker defaults to 1,024
     everyone = asyncio.Barrier(count)
-    async with scripted_server(lambda _: asyncio.wait_for(everyone.wait(), 30)) as port:
+    async with scripted_server(lambda _: asyncio.wait_for(everyone.wait(), TIMEOUT)) as port:
         await publish(session, instance(service, port))
         for target in (f"127.0.0.1:{port}", f"xds:///{service}"):
             results = await client.try_concurrent_calls(target, count)
@@ -331,7 +332,7 @@ async def test_failing_instance_is_ejected_until_it_recovers(
     ):
         await publish(session, instance(service, ports[0]), instance(service, bad, weight=weight))
         await until(lambda: client.try_calls(service, 30), lambda results: "broken" in str(results))
-        await until(lambda: client.try_calls(service, 30), lambda results: "error" not in str(results), 30)
+        await until(lambda: client.try_calls(service, 30), lambda results: "error" not in str(results))
         is_failing = False
         await client.reaches(service, ports[0], bad)
 

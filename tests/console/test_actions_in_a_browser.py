@@ -7,7 +7,7 @@ import random
 
 from playwright.async_api import expect
 from tests.support.registry.logins import CHEAP, start_with_users
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model import Entry
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
@@ -92,7 +92,7 @@ async def test_a_read_only_user_sees_only_the_services_of_their_role(start, page
     await page.get_by_role("link", name="orders").wait_for()
     await expect(page.get_by_role("link", name="payments")).to_have_count(0)
 
-    await until(lambda: registry.server.long_polls.count, timeout=30)
+    await until(lambda: registry.server.long_polls.count)
     await allow_reading("prod")
     await page.get_by_role("link", name="payments").wait_for()
     await expect(page.get_by_role("link", name="orders")).to_have_count(0)

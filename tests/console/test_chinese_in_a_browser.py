@@ -13,14 +13,14 @@ async def test_live_updates_and_scripts_use_the_chosen_language(tmp_path, browse
         registry = await start(unhealthy_after=300.0, remove_after=600.0)
         await page.goto(registry.url)
         await register(registry, "orders")
-        await expect(page.locator("h1")).to_contain_text("所有实例均健康。", timeout=30_000)
+        await expect(page.locator("h1")).to_contain_text("所有实例均健康。")
 
         await page.request.get(f"{registry.url}/console/language?to=en")  # as another tab would
         await register(registry, "payments")
         await page.get_by_role("link", name="简体中文").click()
-        await expect(page.locator("h1")).to_contain_text("所有实例均健康。", timeout=30_000)
+        await expect(page.locator("h1")).to_contain_text("所有实例均健康。")
         await page.wait_for_load_state()
-    await expect(page.locator("#connection")).to_contain_text("与注册中心的连接已于", timeout=30_000)
+    await expect(page.locator("#connection")).to_contain_text("与注册中心的连接已于")
 
 
 async def test_a_form_shows_the_accepted_values_in_chinese(tmp_path, registry, browser):

@@ -38,7 +38,7 @@ async def test_a_change_is_pushed_to_the_page(registry, page):
     await expect(page.locator("#instances tbody tr")).to_have_count(5)
 
     await register(registry, "orders", ip="10.0.0.77")
-    await expect(page.get_by_text("10.0.0.77:8080").first).to_be_visible(timeout=30_000)
+    await expect(page.get_by_text("10.0.0.77:8080").first).to_be_visible()
 
 
 async def test_a_store_failure_appears_and_disappears_without_a_reload(registry, page, tmp_path):
@@ -49,9 +49,9 @@ async def test_a_store_failure_appears_and_disappears_without_a_reload(registry,
     assert (await registry.request("POST", "/services/db/instances", json=persistent))[0] == 503
     await register(registry, "orders")  # refreshes the page
     banner = page.get_by_text("The record store is failing")
-    await expect(banner).to_be_visible(timeout=30_000)
+    await expect(banner).to_be_visible()
     moved.rename(store.path)
-    await expect(banner).to_be_hidden(timeout=30_000)
+    await expect(banner).to_be_hidden()
 
 
 @pytest.mark.usefixtures("push_only")
@@ -65,7 +65,7 @@ async def test_live_update_preserves_focus_scroll_position_and_input(registry, p
     await page.locator("#search").evaluate("field => field.value = 'half a wo'")
 
     await register(registry, "orders", ip="10.0.0.1", port=8079)
-    await expect(page.get_by_text("10.0.0.1:8079").first).to_be_attached(timeout=30_000)
+    await expect(page.get_by_text("10.0.0.1:8079").first).to_be_attached()
 
     await expect(link).to_be_focused()
     assert (await link.bounding_box())["y"] == pytest.approx(before["y"], abs=2)
@@ -79,7 +79,7 @@ async def test_removed_instance_is_shown_with_the_reason(registry, page):
 
     await registry.request("DELETE", "/services/orders/instances/10.0.0.9:8080")
     missing = page.locator("#missing tbody tr")
-    await expect(missing).to_contain_text("Deregistered by the publisher", timeout=30_000)
+    await expect(missing).to_contain_text("Deregistered by the publisher")
     await expect(page.locator("#instances .verdict")).to_have_text("All 4 instances are healthy.")
 
 
@@ -94,7 +94,7 @@ async def test_page_reports_connection_loss_and_reconnection(tmp_path, browser):
     async with starter(tmp_path) as start:
         registry = await start(**LONG_TIMEOUTS, http_port=registry.server.http_port)
         await register(registry, "orders")
-        await expect(status).to_contain_text("Reconnected after", timeout=15000)
+        await expect(status).to_contain_text("Reconnected after")
         await expect(page.locator("#changes")).to_contain_text("orders")
 
 
@@ -125,9 +125,7 @@ async def test_page_shows_whether_subscribers_are_up_to_date(registry, page):
     client = await registry.client()
     await client.subscribe("orders")
     await register(registry, "orders", ip="10.0.0.77")
-    await expect(page.locator("#subscribers")).to_contain_text(
-        "The only subscriber is up to date.", timeout=30_000
-    )
+    await expect(page.locator("#subscribers")).to_contain_text("The only subscriber is up to date.")
 
 
 async def test_slash_key_focuses_the_search_field(registry, page):

@@ -10,7 +10,6 @@ from tests.support.console.chromium import fill_with_samples, register
 PHONE = {"width": 390, "height": 844}
 DESKTOP = {"width": 1280, "height": 720}
 UUID = "5f1c0a52-7d1e-4c0b-9a57-5c1d3e8f0a11"
-TIMEOUT_MS = 30_000
 
 
 @pytest.fixture
@@ -24,7 +23,7 @@ async def test_a_namespace_can_be_found_and_selected_by_its_title(registry, page
     await register(registry, "preview")
     await page.goto(f"{registry.url}/console/search?q=product")
     await page.locator("main").get_by_role("link", name="Production").click()
-    await expect(page.locator("#switcher summary")).to_contain_text("Production", timeout=TIMEOUT_MS)
+    await expect(page.locator("#switcher summary")).to_contain_text("Production")
     await page.goto(f"{registry.url}/console/services")
     await expect(page.locator("#services [data-label=Namespace]")).to_have_text(["Production"])
 

@@ -70,7 +70,7 @@ async def search(page):
         await box.fill("")
         await expect(links).to_have_count(0)
         await box.fill(query)
-        await expect(links.first, f"nothing matches {query!r}").to_be_visible(timeout=30_000)
+        await expect(links.first, f"nothing matches {query!r}").to_be_visible()
         urls = map(urlsplit, await links.evaluate_all("links => links.map(link => link.href)"))
         return [url._replace(query="").geturl().removeprefix(f"{SITE.as_uri()}/") for url in urls]
 

@@ -90,6 +90,4 @@ async def test_a_percentage_selects_clients_whose_health_is_then_shown(start, pa
         await register(registry, "mail", ip=ips[1], alive=False)
         await page.reload()
         selected = page.locator("#clients tbody tr").filter(has_text="up to date beta")
-        await expect(selected.locator("[data-label=Health]")).to_have_text(
-            ["unhealthy", "healthy"], timeout=30_000
-        )
+        await expect(selected.locator("[data-label=Health]")).to_have_text(["unhealthy", "healthy"])

@@ -20,8 +20,8 @@ from tests.support.network.certificates import Authority
 from tests.support.programs.processes import RegistryProcess
 from tests.support.registry.logins import SECRET
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import until
 
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.console.accounts.single_sign_on import ATTEMPT_COOKIE_PREFIX, MAX_ATTEMPTS
@@ -57,7 +57,6 @@ async def new_page(browser):
         page.on("console", lambda message: messages.append(message.text))
         return page
 
-    expect.set_options(timeout=30_000)
     yield new_page
     assert [text for text in messages if "Content Security Policy" in text] == []
 

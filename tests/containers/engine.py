@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tests.support.programs.debian_packages import unpacked
+from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters.testbed import Testbed
 from clusters.tools import cache_root, run, search_path, until
@@ -28,8 +29,6 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 IMAGE = "rollbook/standalone"
-TIMEOUT = 180
-"""A generous timeout in seconds, because machines are shared."""
 
 # Installing Podman would add a network to /etc/cni/net.d, so these packages are only unpacked.
 PACKAGES = ("podman", "crun", "conmon", "netavark", "aardvark-dns", "libyajl2")
@@ -80,7 +79,7 @@ class Engine:
         ]
 
     def run(self, *argv: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        return run(self.command(*argv), env=self.env, timeout=TIMEOUT, check=check)
+        return run(self.command(*argv), env=self.env, timeout=LONG_TIMEOUT, check=check)
 
 
 def prepare() -> Recipe:
@@ -103,7 +102,9 @@ def running_engine() -> Iterator[Engine]:
         script = Path(__file__).with_suffix(".sh")
         with subprocess.Popen([*unshare, script], env=env, stdin=subprocess.PIPE) as process:
             socket = Path(f"/proc/{process.pid}/root{env['DOCKER_HOST'].removeprefix('unix://')}")
-            until(lambda: process.poll() is not None or socket.exists(), TIMEOUT, "Podman opens its socket")
+            until(
+                lambda: process.poll() is not None or socket.exists(), LONG_TIMEOUT, "Podman opens its socket"
+            )
             assert process.returncode is None, f"{script} exited with status {process.returncode}"
             yield Engine(process.pid, env)
 

@@ -10,7 +10,8 @@ import sys
 
 import pytest
 import yaml
-from tests.containers.engine import IMAGE, ROOT, TIMEOUT
+from tests.containers.engine import IMAGE, ROOT
+from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters.recipe import BASE_IMAGE
 from clusters.tools import until
@@ -65,7 +66,7 @@ def wait_for_client(project):
         responses = {message["id"]: message for message in messages if "id" in message}
         return responses if len(responses) == 2 else None
 
-    responses = until(find_responses, TIMEOUT, "the client runs its commands", interval=0.5)
+    responses = until(find_responses, LONG_TIMEOUT, "the client runs its commands", interval=0.5)
     return [responses[number].get("value", responses[number]) for number in (1, 2)]
 
 
@@ -104,7 +105,7 @@ def test_the_example_serves_a_nacos_client_and_keeps_an_edit_when_it_is_recreate
     assert "Nacos started successfully" in project.logs()
 
     assert request_published_port(engine, CONFIG, "content=greeting:+edited") == "true"
-    project.compose("stop", f"--timeout={TIMEOUT // 2}")
+    project.compose("stop", f"--timeout={LONG_TIMEOUT // 2}")
     assert project.state()["ExitCode"] == 0
     project.compose("down")
     project.up()

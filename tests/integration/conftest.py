@@ -17,6 +17,7 @@ from tests.support.network.fixtures import _restrict_to_loopback
 from tests.support.network.ports import free_port
 from tests.support.programs import prometheus_server
 from tests.support.programs.debian_packages import NoPackage
+from tests.support.timeouts import TIMEOUT
 
 __all__ = ["_restrict_to_loopback"]
 
@@ -42,7 +43,7 @@ async def registry_process(directory, *flags: str):
             "--session-port", str(session_port), *flags, stdout=output, stderr=output,
         )  # fmt: skip
     try:
-        async with asyncio.timeout(30), aiohttp.ClientSession() as http:
+        async with asyncio.timeout(TIMEOUT), aiohttp.ClientSession() as http:
             while True:
                 assert process.returncode is None, log.read_text()
                 with contextlib.suppress(aiohttp.ClientError):

@@ -12,6 +12,7 @@ import pytest
 import yaml
 from tests.support.programs import prometheus_server
 from tests.support.registry.replicas import replicas
+from tests.support.timeouts import TIMEOUT
 
 RULES = Path(__file__).parents[2] / "charts/rollbook/files/alerts.yaml"
 GROUPS = yaml.safe_load(RULES.read_text())["groups"]
@@ -258,7 +259,7 @@ def promtool(prometheus: Path, *arguments: str | Path) -> str:
         capture_output=True,
         text=True,
         check=False,
-        timeout=60,
+        timeout=TIMEOUT,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -357,7 +358,7 @@ async def test_replicas_export_alert_metrics_and_trigger_alerts_when_down(promet
                         held[name] = {series["metric"].get("instance") for series in result}
                 return held
 
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT):
                 while len((await found.get("/api/v1/query?query=rollbook_cluster_ready"))["result"]) < 3:
                     await asyncio.sleep(0.1)
                 assert await firing() == {}

@@ -7,7 +7,6 @@ from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Skipped
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "part",
     [

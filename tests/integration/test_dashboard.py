@@ -17,8 +17,8 @@ from tests.support.network.ports import free_port
 from tests.support.programs import prometheus_server
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
 from tests.support.sidecar.proxy_peers import Backend
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT, until
 
 from rollbook import Client
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
@@ -69,7 +69,7 @@ async def running_component(component):
     """Run an operator or a webhook until the block ends."""
     task = asyncio.create_task(component.run_until_stopped())
     try:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             await component.started.wait()
         yield component
     finally:
@@ -209,7 +209,7 @@ async def queries_without_data(prometheus, directory, jobs, activity):
 
         missing = dict(QUERIES)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(120):
+            async with asyncio.timeout(LONG_TIMEOUT):
                 while missing:
                     assert not activity.done(), activity.exception()
                     for name, expression in list(missing.items()):

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 import aiohttp
+from tests.support.timeouts import TIMEOUT
 
 FUZZ = Path(__file__).parent / "fuzz"
 NO_HEALTH_CHECKS = (
@@ -25,7 +26,7 @@ EXAMPLES = 40
 
 
 async def wait_for_initial_sync(url: str) -> None:
-    async with asyncio.timeout(20), aiohttp.ClientSession() as http:
+    async with asyncio.timeout(TIMEOUT), aiohttp.ClientSession() as http:
         while True:
             async with http.get(f"{url}/prometheus/sd") as response:
                 if response.status == 200:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.programs.debian_packages import unpacked
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome
 from rollbook_registry.storage.sqlite.store import SqliteStore
@@ -50,7 +51,7 @@ async def test_documented_commands_recover_a_damaged_store(tmp_path):
             ["bash", "-c", f'sqlite3() {{ "{program}" "$@"; }}; {command}'],
             cwd=tmp_path,
             check=True,
-            timeout=60,
+            timeout=TIMEOUT,
         )
     (tmp_path / "rescued.db").replace(path)
     rescued = await read_records(path)

@@ -13,6 +13,7 @@ import sys
 
 import pytest
 from tests.support.network.ports import free_port
+from tests.support.timeouts import TIMEOUT
 
 from fleet import EmulatedNetwork, missing_prerequisites
 
@@ -125,7 +126,7 @@ async def test_sidecar_updates_its_registration_when_the_host_address_changes(ma
             *("--preferred-networks", "192.168.1.0/24", "--instance-id", "{service}:{port}"),
             *("--reread-interval", "500ms"),
         )
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             instance = await wait_for_addresses("192.168.1.7")
             assert instance["instance_id"] == f"orders:{port}"
             # A DHCP lease expires and another address is assigned.

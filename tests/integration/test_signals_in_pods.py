@@ -14,6 +14,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 pytestmark = pytest.mark.privileged
 
@@ -70,7 +71,7 @@ class Pod:
     async def _spawn(self, *command):
         process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
         self._stack.push_async_callback(_end, process)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             assert await process.stdout.readline() == b"ready\n"
         return process
 
@@ -109,7 +110,7 @@ async def test_only_the_main_process_of_the_application_gets_the_signal(pod, wra
     sidecar = await pod.start_container(
         *("sh", "-c", 'echo ready; exec "$@"', "sh"), sys.executable, "-c", SIDECAR, str(pod.volume)
     )
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         assert await sidecar.wait() == 0
         assert await application.stdout.readline() == b"reloaded\n"
     # An unhandled SIGHUP would have terminated these processes.

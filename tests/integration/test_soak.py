@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from benchmarks.harness.chart import find_helm
 from benchmarks.harness.process import Skipped
+from tests.support.timeouts import LONG_TIMEOUT
 
 ROOT = Path(__file__).parents[2]
 
@@ -24,7 +25,7 @@ def run_soak(directory, *flags):
         env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
         capture_output=True,
         text=True,
-        timeout=240,
+        timeout=LONG_TIMEOUT,
         check=False,
     )
     assert out.exists(), done.stderr
@@ -42,7 +43,6 @@ def test_a_short_soak_passes_its_checks(tmp_path):
     assert figures["pushes"] > 0
 
 
-@pytest.mark.timeout(300)
 def test_a_small_churn_run_completes_and_reports_that_memory_is_still_growing(tmp_path):
     try:
         find_helm()

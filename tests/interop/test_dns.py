@@ -11,9 +11,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from tests.interop.dns_site import PROGRAMS, Site
+from tests.support import timeouts
 from tests.support.kubernetes.rollbook_processes import Sidecar, until
 from tests.support.network.ports import free_port
-from tests.support.registry import servers
 
 pytestmark = pytest.mark.skipif(not all(PROGRAMS.values()), reason="run make test-interop")
 
@@ -87,7 +87,7 @@ async def test_haproxy_follows_a_rolling_restart_without_a_failed_request(site):
     results.clear()
     load = asyncio.create_task(keep_calling())
     site.callback(load.cancel)
-    await servers.until(lambda: len(results) >= 2)
+    await timeouts.until(lambda: len(results) >= 2)
     for number, (server, hooks) in enumerate(providers):
         async with site.http.get(f"http://127.0.0.1:{hooks}/drain/wait") as drained:
             assert (await drained.json())["outcome"] == "acknowledged"

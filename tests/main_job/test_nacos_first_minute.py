@@ -11,7 +11,7 @@ import pytest
 from tests.support.nacos.bridged_registries import run_to_completion
 from tests.support.nacos.relay_scene import INSTANCE_PATH, POD_IP, UID, Scene, register
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
 from rollbook_operator.webhook.core.startup_order import make_loopback_probe
@@ -117,7 +117,7 @@ async def test_only_the_first_start_of_a_pod_waits_for_the_registry(pod):
         assert (await pod.run_probe()).startswith("waiting for the Rollbook registry: ")
     assert await pod.run_probe(waits=False) == ""
     pod.is_open = True
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while await pod.run_probe():
             pass
     pod.is_open = False

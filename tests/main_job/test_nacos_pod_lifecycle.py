@@ -8,12 +8,12 @@ import datetime as dt
 import sys
 
 import pytest
+from tests.support import timeouts
 from tests.support.kubernetes.injected_pods import SETTINGS, apply
 from tests.support.kubernetes.rollbook_processes import pod_at, sidecar_variables, until
 from tests.support.nacos.bridged_registries import Sides, run_to_completion
 from tests.support.nacos.grpc_client import connected, ports
 from tests.support.network.ports import free_port
-from tests.support.registry import servers
 from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.replicas import replicas
 
@@ -57,7 +57,7 @@ class Scene:
         pod["metadata"]["annotations"] = {f"rollbook.io/{name}": value for name, value in annotations.items()}
         self.pod = apply(pod, inject_sidecar(pod, SETTINGS, "secret").patch)
         self.set_ready(ready)
-        await servers.until(lambda: self.second.catalog.groups.nacos_pods.by_address, 60)
+        await timeouts.until(lambda: self.second.catalog.groups.nacos_pods.by_address)
 
     def set_ready(self, ready):
         # The pod as a whole is not ready, as if its sidecar were restarting.
@@ -96,7 +96,7 @@ class Scene:
         await until(self.offered, lambda seen: seen == list(wanted), f"the ports {wanted}")
 
     async def wait_for_event(self, reason):
-        await servers.until(lambda: any(event["reason"] == reason for event in self.kube.events), 60)
+        await timeouts.until(lambda: any(event["reason"] == reason for event in self.kube.events))
 
     async def run_cli(self, *arguments):
         _, output, errors = await run_to_completion(
@@ -113,7 +113,7 @@ async def scene(launcher, tmp_path):
         contextlib.AsyncExitStack() as stack,
     ):
         scene = Scene(launcher, stack, *await group.ready())
-        await servers.until(lambda: scene.second.server.grpc_port)
+        await timeouts.until(lambda: scene.second.server.grpc_port)
         await scene.start()
         yield scene
 
@@ -157,7 +157,7 @@ async def test_sidecar_drains_without_the_operator_and_lets_a_restarted_containe
     assert await scene.offered() == [OTHER_PORT]
     await application.close()
     pods = scene.second.catalog.groups.nacos_pods
-    await servers.until(
+    await timeouts.until(
         lambda: pods.find_pod_at("127.0.0.1").sidecar_reports[0].entry.metadata["state"] == "stopped"
     )
     await scene.start_application()
@@ -176,7 +176,7 @@ async def test_readiness_applies_for_as_long_as_the_operator_sends_heartbeats(sc
     await asyncio.sleep(READINESS_TTL + 1)
     assert (service.healthy, service.version) == (1, version)
     await scene.operator.end()
-    await servers.until(lambda: service.healthy == 2, 40)
+    await timeouts.until(lambda: service.healthy == 2)
 
 
 async def test_pod_is_served_after_the_operator_is_lost_together_with_its_replica(tmp_path):
@@ -189,9 +189,9 @@ async def test_pod_is_served_after_the_operator_is_lost_together_with_its_replic
         def count_healthy():
             return [(service := r.catalog.get_service(ORDERS)) and service.healthy for r in others]
 
-        await servers.until(lambda: count_healthy() == [0, 0])
+        await timeouts.until(lambda: count_healthy() == [0, 0])
         first.halt_replication()
-        await servers.until(lambda: count_healthy() == [1, 1], 40)
+        await timeouts.until(lambda: count_healthy() == [1, 1])
 
 
 async def test_only_a_pod_that_has_been_ready_counts_toward_the_protection_threshold(scene):
@@ -206,7 +206,7 @@ async def test_only_a_pod_that_has_been_ready_counts_toward_the_protection_thres
     scene.set_ready(True)
     await scene.wait_until_offered(POD_PORT, OTHER_PORT)
     scene.set_ready(False)
-    await servers.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 1, 60)
+    await timeouts.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 1)
     assert await scene.offered() == [POD_PORT, OTHER_PORT]
 
 
@@ -225,11 +225,11 @@ async def test_drained_instance_receives_no_calls_at_the_protection_threshold(sc
     if is_pod:
         scene.kube.put(scene.pod)
     await scene.start_sidecar(LINGER="100ms", GRACE_PERIOD="3s", **{} if is_pod else {"OWNER": ""})
-    await servers.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 2, 60)
+    await timeouts.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 2)
     assert await scene.call_hook("wait") == "acknowledged"
     assert await scene.offered() == find_eligible_ports() == [OTHER_PORT]
     # The application is never stopped, so it returns to service after the grace period.
-    await servers.until(lambda: find_eligible_ports() == [OTHER_PORT, application.port], 60)
+    await timeouts.until(lambda: find_eligible_ports() == [OTHER_PORT, application.port])
 
 
 async def test_pod_that_is_not_connected_gets_an_event_and_a_warning_from_doctor(scene):
@@ -262,7 +262,7 @@ async def test_gate_waits_for_an_instance_at_the_address_of_the_pod(scene):
     assert not is_gate_open()
     await disabled.close()
     await scene.start_application()
-    await servers.until(is_gate_open, 60)
+    await timeouts.until(is_gate_open)
 
 
 async def test_host_network_pod_gets_a_warning_and_stays_in_service(scene):
@@ -302,7 +302,7 @@ async def test_linger_that_exceeds_the_grace_period_keeps_the_instance_out_of_se
     while ports(await caller.pushed()) == [OTHER_PORT]:
         pass
     # The application is never stopped, so it returns to service, but only after the drain has ended.
-    await servers.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 2, 60)
+    await timeouts.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 2)
     assert drain.result() == "acknowledged"
 
 
@@ -326,7 +326,7 @@ async def test_bridge_exports_only_while_the_pod_is_ready_and_overrides_end_with
 
     async def wait_for_no_overrides():
         await until(
-            lambda: get(sides.local, "/overrides"), lambda seen: not seen["overrides"], "no overrides", 30
+            lambda: get(sides.local, "/overrides"), lambda seen: not seen["overrides"], "no overrides"
         )
 
     pod = pod_at("orders-1", POD_PORT)

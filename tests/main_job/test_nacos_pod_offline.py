@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from tests.support.nacos.relay_scene import CHART_DEFAULTS, UID, OwnInstance, Scene
 from tests.support.platforms.markers import requires_loopback_range
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model import Entry
 from rollbook.model.records import Override

@@ -25,7 +25,8 @@ from tests.support.nacos.relay_scene import (
 )
 from tests.support.platforms.markers import requires_loopback_range
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
+from tests.support.timeouts import until
 
 from rollbook.model import Entry, EntryRef
 from rollbook.model.records import NACOS_OVERRIDE_REASON, Override

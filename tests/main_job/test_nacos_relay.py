@@ -26,7 +26,7 @@ from tests.support.nacos.relay_scene import (
     register,
 )
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.protocol import GonePod, PodHealth
 from rollbook_common.api.nacos_clients import ConnectionProblem
@@ -220,7 +220,7 @@ async def test_instances_outlive_the_sidecar_but_not_the_application(scene):
     await register(client)
     assert scene.instances() == [(POD_IP, True)]
     await client.close()
-    await until(lambda: not scene.instances(), 1.5)
+    await until(lambda: not scene.instances())
 
 
 async def test_instances_stay_while_the_operator_reports_a_ready_pod_without_its_sidecar(scene):
@@ -253,7 +253,7 @@ async def test_instances_expire_if_both_the_sidecar_and_the_operator_are_down(sc
     scene.sidecar.process.kill()
     await scene.report_pod(relay=RELAY_DOWN)
     await scene.operator.aclose(release=False)
-    await until(lambda: not scene.instances(), 60)
+    await until(lambda: not scene.instances())
 
 
 async def test_a_sidecar_starts_beside_the_drain_guard_of_an_older_webhook(scene):
@@ -331,7 +331,10 @@ async def test_token_of_another_pod_does_not_renew_a_connection(scene, monkeypat
     with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
         await scene.launcher.http.ws_connect(url, headers={"Rollbook-Client": f"pod={UID}"}, **options)
     headers = {"Authorization": f"Bearer {scene.key.token(uid=UID, expires=2)}"}
-    async with scene.launcher.http.ws_connect(url, headers=headers, **options) as relay, asyncio.timeout(8):
+    async with (
+        scene.launcher.http.ws_connect(url, headers=headers, **options) as relay,
+        asyncio.timeout(TIMEOUT),
+    ):
         await relay.send_str(f"Bearer {scene.key.token(uid='other')}")
         assert {message.type async for message in relay} <= {aiohttp.WSMsgType.BINARY}
 

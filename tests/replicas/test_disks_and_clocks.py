@@ -9,6 +9,7 @@ import subprocess
 
 import pytest
 from tests.support.programs.debian_packages import NoPackage
+from tests.support.timeouts import TIMEOUT
 
 from fleet import Fleet, faketime, until
 from rollbook import Client, events
@@ -87,7 +88,7 @@ async def test_replica_with_an_hour_old_snapshot_does_not_resurrect_instances(fl
         key = "10.0.0.1:4:DEFAULT"
         assert (await fleet[0].ask("DELETE", f"/services/orders/instances/{key}"))[0] in {200, 204}
         orders = await watching.subscribe("orders")
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(TIMEOUT):
             await orders.wait_for(lambda shown: [i.port for i in shown] == [8080])
         resurrected = []
         watching.listen(
@@ -169,7 +170,7 @@ async def test_replica_with_a_full_disk_keeps_serving_and_can_restart(network, t
                     await fleet.wait_converged()
                     assert await ports(fleet[0]) == list(range(1, 1001))
                 # Removals are persisted before they are acknowledged, so deregistering forces a disk write.
-                async with asyncio.timeout(60):
+                async with asyncio.timeout(TIMEOUT):
                     while await ports(fleet[0]):
                         await asyncio.sleep(0.05)
                 async with client.register(an_entry(8080)):
@@ -177,7 +178,7 @@ async def test_replica_with_a_full_disk_keeps_serving_and_can_restart(network, t
                     await fleet.start(full)
                     # The replica may have been killed before it replicated the registration, in which case
                     # the client registers again.
-                    async with asyncio.timeout(60):
+                    async with asyncio.timeout(TIMEOUT):
                         while [await ports(replica) for replica in fleet] != [[8080]] * 3:
                             await asyncio.sleep(0.05)
                     ballast.unlink()

@@ -21,9 +21,10 @@ import pytest
 import pytest_asyncio
 from tests.support.storage.etcd_cluster import Etcd, program
 from tests.support.storage.linearizability import IMPOSSIBLE, Operation
+from tests.support.timeouts import LONG_TIMEOUT
 
 from durable_writes import KINDS, Writers
-from fleet import TIMEOUT, Fleet, until
+from fleet import Fleet, until
 from rollbook import Client, events
 from rollbook.model import Entry
 from rollbook_registry.storage.etcd.core import json_codec
@@ -388,7 +389,7 @@ async def test_an_administrators_change_reaches_subscribers_of_all_replicas(syst
         lists = [await client.subscribe("seen") for client in clients]
 
         async def show(condition) -> None:
-            async with asyncio.timeout(TIMEOUT):
+            async with asyncio.timeout(LONG_TIMEOUT):
                 for subscription in lists:
                     await subscription.wait_for(condition)
 

@@ -15,9 +15,9 @@ import aiohttp
 import pytest
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
-from tests.support.registry.servers import until
 from tests.support.storage.chart_etcd import Members, write_with_retries
 from tests.support.storage.etcd_cluster import install_etcdctl
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.interface import KeyChange
@@ -94,7 +94,6 @@ async def publish(registry, name, content):
         assert r.ok, await r.text()
 
 
-@pytest.mark.timeout(600)
 async def test_reencrypt_leaves_no_plaintext_in_any_file_and_fails_no_request(tmp_path):
     keys = tmp_path / "keys"
     keys.write_bytes(base64.b64encode(os.urandom(32)))
@@ -132,7 +131,7 @@ async def test_reencrypt_leaves_no_plaintext_in_any_file_and_fails_no_request(tm
             assert "write-ahead log" not in output
             assert find_marker(*map(members.data, range(3))) == []
             # The replicas rebuild their copies of etcd in the background.
-            await until(lambda: not find_marker(*(r.directory for r in registries)), timeout=60)
+            await until(lambda: not find_marker(*(r.directory for r in registries)))
             assert await registries[2].get("/configs/kept") == (200, MARKER)
             assert [entry for registry in registries for entry in registry.logged_errors()] == []
 

@@ -7,6 +7,7 @@ import json
 
 import pytest
 from tests.support.programs.processes import RegistryProcess
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_cli.diagnose.doctor.registry.installation import check_etcd_quorum
 from rollbook_common.api.installation import EtcdQuorum
@@ -25,7 +26,7 @@ async def test_a_lost_member_is_reported(start_etcd, tmp_path, hangs):
             etcd.members[2].freeze()
         else:
             await etcd.members[2].kill()
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while (quorum := await fetch_quorum(registry)) != EtcdQuorum(voters=3, healthy=2):
                 await asyncio.sleep(0.1)
         assert check_etcd_quorum(quorum)[0] == "warning"

@@ -15,10 +15,10 @@ import pytest
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
-from tests.support.registry.servers import until
 from tests.support.storage import etcd_cluster
 from tests.support.storage.chart_etcd import Members
 from tests.support.storage.etcd_cluster import install_etcdctl
+from tests.support.timeouts import LONG_TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook_cli.commands import main
@@ -34,7 +34,6 @@ from rollbook_registry.tools.records.digests import IndexedStore
 MIB = 1024 * 1024
 QUOTA = 20 * MIB
 QUOTA_FLAG = f"--quota-backend-bytes={QUOTA}"
-WAIT = 120
 
 MANUAL_RECOVERY = r"""
 revision=$(etcdctl endpoint status --write-out=fields | awk '/"Revision"/ { print $3; exit }')
@@ -47,7 +46,7 @@ etcdctl alarm disarm
 
 async def fill_with_revisions(store):
     """Rewrite one record until etcd rejects it."""
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(LONG_TIMEOUT):
         while store.failure != "disk_full":
             with contextlib.suppress(Problem):
                 await store.write_batch([KeyChange("large", os.urandom(MIB))])
@@ -60,7 +59,7 @@ async def publish(registry, name):
 
 
 async def wait_for_cluster_view(registry, condition):
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(LONG_TIMEOUT):
         while True:
             view = json.loads((await registry.get("/cluster"))[1])
             if view["etcd_space"] and condition(view):
@@ -121,12 +120,13 @@ async def test_three_replicas_recover_three_members_one_at_a_time(members):
             )
             for ordinal in (2, 1, 0)
         ]
-        await until(lambda: store.failure is None, timeout=WAIT)
+        await until(lambda: store.failure is None, timeout=LONG_TIMEOUT)
         await store.write_batch([KeyChange("after", b"1")])
         await until(
-            lambda: all(found.keys() == {"kept", "large", "after"} for _, found in replicas), timeout=WAIT
+            lambda: all(found.keys() == {"kept", "large", "after"} for _, found in replicas),
+            timeout=LONG_TIMEOUT,
         )
-        await until(lambda: all(replica.failure is None for replica, _ in replicas), timeout=WAIT)
+        await until(lambda: all(replica.failure is None for replica, _ in replicas), timeout=LONG_TIMEOUT)
     done = find_defragmentations(members)
     assert sorted(ordinal for _, _, ordinal in done) == [0, 1, 2]
     assert all(earlier[1] <= later[0] for earlier, later in itertools.pairwise(done))
@@ -137,14 +137,15 @@ async def test_recovery_needs_neither_the_first_replica_nor_every_member(members
         await fill_with_revisions(store)
         await members.kill(2)
         async with members.store(space_policy=SpacePolicy(maintains=True, ordinal=1)) as (replica, _):
-            await until(lambda: replica.etcd_space and replica.etcd_space.alarm, timeout=WAIT)
-            await until(lambda: replica.etcd_space and not replica.etcd_space.alarm, timeout=WAIT)
+            await until(lambda: replica.etcd_space and replica.etcd_space.alarm, timeout=LONG_TIMEOUT)
+            await until(lambda: replica.etcd_space and not replica.etcd_space.alarm, timeout=LONG_TIMEOUT)
             await replica.write_batch([KeyChange("after", b"1")])
             # The member returns with a database that is still too large.
             await members.start(2)
             await members.ready(2)
             await until(
-                lambda: any(e["msg"] == "finished defragment" for e in members.read_log(2)), timeout=WAIT
+                lambda: any(e["msg"] == "finished defragment" for e in members.read_log(2)),
+                timeout=LONG_TIMEOUT,
             )
 
 
@@ -153,7 +154,7 @@ async def test_live_data_at_the_quota_can_be_deleted_and_causes_no_loop(start_et
     flags = f"--etcd-endpoints={etcd.urls[0]}", "--etcd-maintenance=true"
     async with RegistryProcess(tmp_path, *flags) as registry:
         count = 0
-        async with asyncio.timeout(WAIT):
+        async with asyncio.timeout(LONG_TIMEOUT):
             while "live data fills" not in (response := await publish(registry, f"c{count}"))[1]:
                 count += response[0] < 300
                 await asyncio.sleep(0.2 * (response[0] >= 300))
@@ -169,11 +170,11 @@ async def test_live_data_at_the_quota_can_be_deleted_and_causes_no_loop(start_et
         status, body = await registry.request("DELETE", "/configs/c0")
         assert status < 300, body
         for number in range(8):
-            async with asyncio.timeout(WAIT):
+            async with asyncio.timeout(LONG_TIMEOUT):
                 while (await registry.request("DELETE", f"/configs/c{number}"))[0] == 503:
                     await asyncio.sleep(0.2)
             assert (await registry.get(f"/configs/c{number}"))[0] == 404
-        async with asyncio.timeout(WAIT):
+        async with asyncio.timeout(LONG_TIMEOUT):
             while (status := (await publish(registry, "c0"))[0]) == 503:
                 await asyncio.sleep(0.2)
         assert status == 201
@@ -183,7 +184,7 @@ async def test_live_data_at_the_quota_can_be_deleted_and_causes_no_loop(start_et
 async def test_deleted_configurations_are_purged_when_they_fill_the_quota(start_etcd, tmp_path):
     etcd = await start_etcd(flags=[f"--quota-backend-bytes={12 * MIB}"])
     flags = f"--etcd-endpoints={etcd.urls[0]}", "--etcd-maintenance=true"
-    async with RegistryProcess(tmp_path, *flags) as registry, asyncio.timeout(2 * WAIT):
+    async with RegistryProcess(tmp_path, *flags) as registry, asyncio.timeout(2 * LONG_TIMEOUT):
         for number in itertools.count():
             while (status := (await publish(registry, f"c{number}"))[0]) == 503:
                 await asyncio.sleep(0.2)
@@ -275,7 +276,7 @@ async def test_the_quota_of_an_older_etcd_is_read_from_its_metrics(start_etcd, m
     )
     await store.open_store(lambda _: None)
     try:
-        await until(lambda: store.etcd_space and store.etcd_space.quota == QUOTA, timeout=WAIT)
+        await until(lambda: store.etcd_space and store.etcd_space.quota == QUOTA, timeout=LONG_TIMEOUT)
     finally:
         await store.close()
 
@@ -315,8 +316,8 @@ async def test_the_manual_procedure_recovers_an_external_etcd(start_etcd):
             "sh", "-ec", MANUAL_RECOVERY, env=os.environ | {"ETCDCTL_ENDPOINTS": etcd.urls[0], "PATH": path}
         )
         assert await shell.wait() == 0
-        await until(lambda: store.failure is None, timeout=WAIT)
+        await until(lambda: store.failure is None, timeout=LONG_TIMEOUT)
         await store.write_batch([KeyChange("after", os.urandom(MIB))])
-        await until(lambda: store.etcd_space and store.etcd_space.size < QUOTA // 2, timeout=WAIT)
+        await until(lambda: store.etcd_space and store.etcd_space.size < QUOTA // 2, timeout=LONG_TIMEOUT)
     finally:
         await store.close()

@@ -10,8 +10,8 @@ import shutil
 import pytest
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import until
 from tests.support.storage.record_sink import RecordSink
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.interface import MAX_CHANGES, KeyChange, StoreOpenError, StoreState
@@ -31,7 +31,7 @@ async def open_store(tmp_path):
         options = {"check_interval": 0.5, "answer_timeout": 1.0} | options
         store = EtcdStore(access or EtcdAccess(endpoints=urls), prefix=PREFIX, directory=path, **options)
         opened.append(store)
-        memory = RecordSink(timeout=30)
+        memory = RecordSink(timeout=TIMEOUT)
         await store.open_store(memory)
         return store, memory
 
@@ -79,7 +79,7 @@ async def test_a_full_etcd_is_reported_until_its_alarm_is_disarmed(start_etcd, o
     assert not await store._probe()
     assert store.failure == "disk_full"
     await etcd.ask("/v3/maintenance/alarm", alarm | {"action": "DEACTIVATE"})
-    await until(lambda: store.failure is None, timeout=60)
+    await until(lambda: store.failure is None)
     assert (await etcd.ask("/v3/maintenance/status", {}))["header"]["revision"] == before["revision"]
 
 
@@ -147,12 +147,12 @@ async def test_writes_survive_one_member_failure_and_are_rejected_without_quorum
     refused = [await _rejection_code(store, [KeyChange("b", b"1"), KeyChange("c", b"1")]) for _ in range(3)]
     assert set(refused) == {"store_unavailable"}
     assert memory == {"a": acknowledged}
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while store.state is StoreState.CURRENT:
             await asyncio.sleep(0.05)
     assert store.state is StoreState.LAST_KNOWN
     await etcd.start(leader, others[0])
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         await store.wait_until_current()
     written = await _write_until_acknowledged(store, "d")
     # An unacknowledged batch is applied either completely or not at all.
@@ -195,7 +195,7 @@ async def test_acknowledged_writes_survive_repeated_kills_of_members(start_etcd,
         member = rng.choice(etcd.members)
         await member.kill()
         before = len(acknowledged)
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             # Writes continue through the remaining members.
             while len(acknowledged) < before + 20:
                 await asyncio.sleep(0.02)
@@ -239,7 +239,7 @@ async def test_the_watch_continues_after_a_restart_of_etcd(start_etcd, open_stor
     await store.write_batch([KeyChange("a", b"1")])
     await etcd.members[0].kill()
     await etcd.start()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         await store.wait_until_current()
     await _write_until_acknowledged(store, "b")
     assert set(memory) == {"a", "b"}
@@ -319,7 +319,7 @@ async def test_store_logs_in_as_a_prefix_scoped_user_and_renews_its_token(start_
     # Restarting the member invalidates all tokens.
     await etcd.members[0].kill()
     await etcd.start()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         await store.wait_until_current()
     await _write_until_acknowledged(store, "b")
     await memory.until(lambda: set(memory) == set("abde"))
@@ -382,7 +382,7 @@ async def _rejection_code(store, changes) -> str:
 
 async def _write_until_acknowledged(store, key: str) -> bytes:
     """Retry a write until it is acknowledged, and return the value that was written."""
-    async with asyncio.timeout(40):
+    async with asyncio.timeout(TIMEOUT):
         n = 0
         while await _error_code(store.write_batch([KeyChange(key, str(n).encode())])) == "store_unavailable":
             n += 1

@@ -173,7 +173,7 @@ async def _eventually(condition) -> bool:
         return condition()
 
     try:
-        return await until(holds, 30)
+        return await until(holds)
     except AssertionError:
         return False
 

@@ -8,6 +8,7 @@ import shutil
 
 import pytest
 from tests.support.registry.peak_memory import MAX_MEMORY_RATIO, MeasuredRegistry, Shape, measure_files
+from tests.support.timeouts import LONG_TIMEOUT
 
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
 
@@ -72,7 +73,7 @@ async def test_memory_and_disk_are_bounded_while_reloading_different_content(sta
         await etcd.ask("/v3/kv/compaction", {"revision": put["header"]["revision"]})
         registry.log.clear()
         registry.resume_process()
-        async with asyncio.timeout(240):
+        async with asyncio.timeout(LONG_TIMEOUT):
             while not registry.find_log_events("store_copy_rebuilt"):
                 assert measure_files(tmp_path / "a/book", "etcd-copy.db") < 1.4 * shape.mib + 32
                 await asyncio.sleep(0.1)

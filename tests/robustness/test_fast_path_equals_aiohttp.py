@@ -20,8 +20,6 @@ from tests.support.registry.servers import starter
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
-pytestmark = pytest.mark.timeout(300)
-
 HOST = b"Host: x\r\n"
 GET = b"GET /services/orders HTTP/1.1\r\n" + HOST + b"\r\n"
 BEAT = b"PUT /services/orders/instances/10.0.0.1:80/beat HTTP/1.1\r\n" + HOST + b"\r\n"

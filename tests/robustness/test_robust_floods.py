@@ -13,11 +13,10 @@ import time
 import pytest
 from tests.support.network.raw_clients import GET, HEALTH
 from tests.support.registry.catalog import a_ref, an_entry
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.client import Client
 from rollbook.model.limits import MAX_FRAME_BYTES
-
-pytestmark = pytest.mark.timeout(300)
 
 IDLE = 10_000
 POST = b"POST /services/orders/instances HTTP/1.1\r\nHost: x\r\n"
@@ -38,7 +37,7 @@ def descriptors():
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def poll_until(condition, timeout=30.0):
+async def poll_until(condition, timeout=TIMEOUT):
     """Wait until a coroutine function returns a true value."""
     async with asyncio.timeout(timeout):
         while not (value := await condition()):

@@ -11,13 +11,11 @@ import structlog
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from tests.support.registry.catalog import a_ref, an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model.digest import compute_list_digest
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION
-
-pytestmark = pytest.mark.timeout(300)
 
 FINAL_PING = 424242
 """Identifies the final ping of a round. Its pong confirms that all earlier frames were processed."""
@@ -271,7 +269,7 @@ async def test_invalid_websocket_framing_closes_only_its_own_connection(logged_r
             b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
             b"Sec-WebSocket-Protocol: rollbook.v1.json\r\n\r\n"
         )
-        await asyncio.wait_for(raw.reader.readuntil(b"\r\n\r\n"), 10)
+        await asyncio.wait_for(raw.reader.readuntil(b"\r\n\r\n"), TIMEOUT)
         await raw.say(rng.randbytes(rng.randrange(1, 200)))
         raw.writer.close()
     await until(lambda: len(registry.server.sessions) == 1)

@@ -12,15 +12,13 @@ from pathlib import Path
 
 import aiohttp
 import msgspec
-import pytest
 from tests.support.programs.processes import LoggedProcess
 from tests.support.registry.catalog import an_entry
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.client import Client
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
-
-pytestmark = pytest.mark.timeout(180)
 
 STALL = 10.0
 HEARTBEAT_INTERVAL = 1.0
@@ -36,7 +34,7 @@ def entry_of(session, n):
 async def heartbeat_over_http(url, n, heartbeat_counts):
     """Register an instance over HTTP, and then send a heartbeat every second."""
     path = f"/services/plain/instances/10.2.0.{n + 1}:80"
-    async with aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(total=30)) as http:
+    async with aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(total=TIMEOUT)) as http:
         async with http.post(
             "/services/plain/instances", json={"ip": f"10.2.0.{n + 1}", "port": 80}
         ) as answer:
@@ -50,7 +48,7 @@ async def heartbeat_over_http(url, n, heartbeat_counts):
 
 async def watch(url, seen):
     """Poll every service, and record its total and healthy instance counts."""
-    async with aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(total=60)) as http:
+    async with aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(total=TIMEOUT)) as http:
         while True:
             counts = []
             for service in [*(f"kept-{n}" for n in range(5)), "plain"]:
@@ -74,7 +72,7 @@ async def observe_during_stall(url, address, stall):
         beating = [
             asyncio.create_task(heartbeat_over_http(url, n, heartbeat_counts)) for n in range(HTTP_INSTANCES)
         ]
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT):
             while len(heartbeat_counts) < HTTP_INSTANCES:
                 await asyncio.sleep(0.05)
         seen = []
@@ -135,12 +133,12 @@ class ThreadedRegistry:
 
     def __enter__(self):
         self._thread.start()
-        assert self._started.wait(20)
+        assert self._started.wait(TIMEOUT)
         return self
 
     def __exit__(self, *exc):
         self.loop.call_soon_threadsafe(self._end.set)
-        self._thread.join(20)
+        self._thread.join(TIMEOUT)
 
 
 async def test_no_instance_expires_while_the_event_loop_is_blocked(tmp_path):
@@ -176,7 +174,7 @@ async def test_instance_without_heartbeats_still_expires_after_a_stall(launch):
     registry.stop()
     await asyncio.sleep(3.0)
     registry.resume_process()
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         while await registry.metric("rollbook_expirations_total", stage="removed") == 0:
             await asyncio.sleep(0.1)
     assert await registry.metric("rollbook_expirations_total", stage="unhealthy") == 1
@@ -184,14 +182,14 @@ async def test_instance_without_heartbeats_still_expires_after_a_stall(launch):
 
 async def test_a_stall_is_counted_and_logged(launch):
     registry = await launch("--slow-step=100ms")
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         # The registry starts monitoring its event loop only after it opens its ports.
         while not await registry.metric("rollbook_loop_lateness_seconds_count"):
             await asyncio.sleep(0.01)
     registry.stop()
     await asyncio.sleep(1.0)
     registry.resume_process()
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         while await registry.metric("rollbook_loop_held_total") == 0:
             await asyncio.sleep(0.1)
         # At most one stall is logged per minute, so on a busy machine this entry may be for an earlier stall.

@@ -9,7 +9,7 @@ import time
 import pytest
 from tests.support.network.raw_clients import GET, fill, read_metric_value
 from tests.support.registry.catalog import ORDERS, an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook_registry.api.sessions.connections import SESSION_ENCODINGS
@@ -138,7 +138,7 @@ async def test_subscriber_that_never_acks_is_closed_and_does_not_block_barriers(
         protocol.Barrier(id=2, services=[("public", "DEFAULT_GROUP", "orders")], timeout=10.0), protocol.Done
     )
     assert done.complete
-    message = await unresponsive.ws.receive(timeout=10)
+    message = await unresponsive.ws.receive(timeout=TIMEOUT)
     reason = "update to orders not acknowledged within 0.2 s (--ack-timeout)"
     assert (message.data, message.extra) == (4003, reason)
     assert read_metric_value(registry, "rollbook_sessions_closed_total", reason="not_acknowledging") == 1

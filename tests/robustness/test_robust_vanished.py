@@ -10,11 +10,10 @@ import pytest
 from tests.support.network.raw_clients import HEALTH
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.servers import RawSessionClient
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import protocol
 from rollbook.client import Client
-
-pytestmark = pytest.mark.timeout(120)
 
 TCP_REPAIR = 19
 """A Linux socket in repair mode closes without notifying its peer (see tcp(7); used by CRIU)."""
@@ -32,7 +31,7 @@ def enable_silent_close(sock: socket.socket) -> None:
         pytest.skip("dropping a connection silently requires CAP_NET_ADMIN (run as root)")
 
 
-async def poll_until(condition, timeout=30.0):
+async def poll_until(condition, timeout=TIMEOUT):
     async with asyncio.timeout(timeout):
         while not (value := await condition()):
             await asyncio.sleep(0.05)

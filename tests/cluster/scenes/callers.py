@@ -7,16 +7,13 @@ import time
 from scenes.stage import wait_until
 
 WAYS = ("pick", "proxy")
-TIMEOUT = 180
 
 
 def start_traffic(stage, *, service="orders", ways=WAYS):
     """Start one caller per routing mode, wait until each succeeds, and return the pod names."""
     for way in ways:
         stage.caller(way, service, way=way)
-    wait_until(
-        lambda: all(count_successes(stage, way) for way in ways), what="requests succeed", seconds=TIMEOUT
-    )
+    wait_until(lambda: all(count_successes(stage, way) for way in ways), what="requests succeed")
     return ways
 
 
@@ -34,5 +31,5 @@ def failed_requests(stage, callers):
             all(any(line.get("since", 0) > now for line in caller_lines) for caller_lines in lines) and lines
         )
 
-    lines = wait_until(known, what="in-flight requests complete", seconds=TIMEOUT)
+    lines = wait_until(known, what="in-flight requests complete")
     return [line for caller_lines in lines for line in caller_lines if "failed" in line]

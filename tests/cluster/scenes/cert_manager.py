@@ -13,6 +13,8 @@ import json
 import subprocess
 from typing import TYPE_CHECKING, Any
 
+from tests.support.timeouts import TIMEOUT
+
 from clusters import ClusterError, Kubectl, UnsupportedError, until
 from clusters.testbed import Testbed
 from clusters.tools import tool_env
@@ -22,8 +24,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from clusters import Cluster
-
-TIMEOUT = 60
 
 
 @contextlib.contextmanager

@@ -11,6 +11,8 @@ import random
 import urllib.parse
 from typing import TYPE_CHECKING
 
+from tests.support.timeouts import TIMEOUT
+
 from scenes.release import CHART, RELEASE_NAMESPACE, installed
 from scenes.stage import wait_until
 from scenes.volumes import volumes
@@ -55,7 +57,7 @@ class InstalledRegistry:
         return self._send(method, f"/nacos/v1{path}?{urllib.parse.urlencode(parameters)}", "", {})
 
     def _send(self, method: str, path: str, body: str, headers: dict[str, str]) -> tuple[int, str]:
-        with contextlib.closing(http.client.HTTPConnection(self.address, timeout=30)) as connection:
+        with contextlib.closing(http.client.HTTPConnection(self.address, timeout=TIMEOUT)) as connection:
             connection.request(method, path, body.encode() or None, headers)
             response = connection.getresponse()
             return response.status, response.read().decode()
@@ -80,7 +82,7 @@ class InstalledRegistry:
             except OSError:
                 return False
 
-        wait_until(ready, what="the registry is ready", seconds=120)
+        wait_until(ready, what="the registry is ready")
 
 
 @contextlib.contextmanager

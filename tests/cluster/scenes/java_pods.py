@@ -18,6 +18,8 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tests.support.timeouts import TIMEOUT
+
 from clusters import UnsupportedError
 from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import IMAGE, POD_SECURITY, wait_until
@@ -167,7 +169,7 @@ def dubbo_consumers(files, annotations, *, properties=None):
 def post(ip, port, path):
     """Return the status and the body of a response, or 0 and the error. No framework retries a POST."""
     try:
-        with contextlib.closing(http.client.HTTPConnection(ip, port, timeout=20)) as connection:
+        with contextlib.closing(http.client.HTTPConnection(ip, port, timeout=TIMEOUT)) as connection:
             connection.request("POST", path)
             response = connection.getresponse()
             return response.status, response.read().decode()
@@ -232,7 +234,7 @@ class Load:
             counts = Counter((call.caller, call.response) for call in self.calls[start:])
             return all(counts[caller, pod] >= ENOUGH_CALLS for caller in self.callers for pod in pods)
 
-        wait_until(reached, what=f"every caller reaches {', '.join(pods)}", seconds=120)
+        wait_until(reached, what=f"every caller reaches {', '.join(pods)}")
 
     def wait_for_greeting(self, greeting):
         """Wait until every application has read this greeting from its configuration."""
@@ -240,7 +242,6 @@ class Load:
             wait_until(
                 lambda pod=pod: post(pod["status"]["podIP"], GREETING_PORT, "/greeting") == (200, greeting),
                 what=f"{pod['metadata']['name']} in {self.stage.namespace} reads {greeting!r}",
-                seconds=60,
             )
 
     def kill_sidecar(self, cluster, name):
@@ -253,7 +254,7 @@ class Load:
 
         print(_clock(time.time()), "kill the sidecar of", pod)
         cluster.host_signal(cluster.node_pid(pod, SIDECAR, self.stage.namespace), signal.SIGKILL)
-        wait_until(restarted, what=f"the sidecar of {pod} restarts", seconds=120, every=1)
+        wait_until(restarted, what=f"the sidecar of {pod} restarts", every=1)
         self.wait_for_calls()
 
     def stop_sidecar(self, cluster, pod):
@@ -266,9 +267,9 @@ class Load:
             )
 
         for restarts in (0, 1):
-            wait_until(lambda n=restarts: is_running(n), what="the sidecar runs", seconds=120)
+            wait_until(lambda n=restarts: is_running(n), what="the sidecar runs")
             cluster.host_signal(cluster.node_pid(pod, SIDECAR, self.stage.namespace), signal.SIGKILL)
-        wait_until(lambda: not is_running(1), what="the sidecar is down", seconds=30)
+        wait_until(lambda: not is_running(1), what="the sidecar is down")
 
     def roll(self):
         """Replace every provider in a rolling update."""
@@ -283,13 +284,13 @@ class Load:
     def _change_deployment(self, *command):
         print(_clock(time.time()), *command)
         self._kubectl(*command, f"deployment/{PROVIDER}")
-        self.stage.wait_for_rollout(PROVIDER, seconds=280)
+        self.stage.wait_for_rollout(PROVIDER)
 
         def terminated():
             pods = self._kubectl.json("get", "pods", f"--selector=app={PROVIDER}")["items"]
             return not any("deletionTimestamp" in pod["metadata"] for pod in pods)
 
-        wait_until(terminated, what="the old providers terminate", seconds=120, every=1)
+        wait_until(terminated, what="the old providers terminate", every=1)
         self.wait_for_calls()
 
     def fail_readiness(self):
@@ -297,7 +298,7 @@ class Load:
         pod, *others = self.providers()
         self._switch_readiness(pod, ready=False)
         deadline = time.time() + EJECTION_SECONDS
-        wait_until(lambda: self.calls[-1].sent > deadline, what="calls continue", seconds=60)
+        wait_until(lambda: self.calls[-1].sent > deadline, what="calls continue")
         self.wait_for_calls(*others)
         callers = {call.caller for call in self.calls if call.response == pod and call.sent > deadline}
         latest = max(call.sent for call in self.calls if call.response == pod)

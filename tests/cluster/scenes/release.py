@@ -75,7 +75,6 @@ def stopped(kubectl: Any, workload: str) -> Iterator[None]:
         wait_until(
             lambda: f"pod/{workload.partition('/')[2]}" not in release("get", "pods", "--output=name"),
             what=f"{workload} terminates",
-            seconds=120,
             every=1,
         )
         yield

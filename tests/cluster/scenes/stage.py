@@ -11,6 +11,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from tests.support.timeouts import LONG_TIMEOUT
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
@@ -40,7 +42,9 @@ POD_SECURITY = {
 }
 
 
-def wait_until(condition: Callable[[], Any], *, what: str, seconds: float, every: float = 0.2) -> Any:
+def wait_until(
+    condition: Callable[[], Any], *, what: str, seconds: float = LONG_TIMEOUT, every: float = 0.2
+) -> Any:
     """Poll a condition until it returns a truthy value, and return that value.
 
     Raises:
@@ -213,7 +217,7 @@ class Stage:
 
         When Helm reports a ready webhook, the API server may not have its CA or a route to it yet.
         """
-        wait_until(self.is_injecting, what="the webhook injects a sidecar", seconds=120)
+        wait_until(self.is_injecting, what="the webhook injects a sidecar")
 
     def is_injecting(self) -> bool:
         metadata = {"name": "probe", "annotations": {"rollbook.io/inject": "true"}}
@@ -221,7 +225,7 @@ class Stage:
         command = ("-n", self.namespace, "create", "--dry-run=server", "-o", "json", "-f", "-")
         return '"rollbook-sidecar"' in self.kubectl(*command, input=json.dumps(pod))
 
-    def wait_for_rollout(self, service: str, seconds: int = 180) -> None:
+    def wait_for_rollout(self, service: str, seconds: int = LONG_TIMEOUT) -> None:
         """Wait for a Deployment's rollout."""
         self.kubectl(
             "-n", self.namespace, "rollout", "status", f"deployment/{service}", f"--timeout={seconds}s"
@@ -337,7 +341,7 @@ def stream_logs(
     sinks: dict[str, list[dict[str, Any]]] = {pod: [] for pod in pods}
     tails = [_tail(stage, pod, container, sink) for pod, sink in sinks.items()]
     try:
-        wait_until(lambda: all(sinks.values()), what="log streaming starts", seconds=120)
+        wait_until(lambda: all(sinks.values()), what="log streaming starts")
         yield sinks
     finally:
         for process, thread in tails:

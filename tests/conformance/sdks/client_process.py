@@ -11,14 +11,13 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
+
 from sdks.builds import BUILDS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from pathlib import Path
-
-TIMEOUT = 60.0
-"""A generous timeout in seconds, because machines are shared."""
 
 
 class SdkError(Exception):
@@ -78,7 +77,7 @@ async def retry_until_success(call: Callable[..., Awaitable[Any]], *arguments: A
     A client starts without a token if its first login times out on a busy machine, and it detects an
     invalidated token only when a request fails. In both cases, it logs in again in the background.
     """
-    async with asyncio.timeout(90):
+    async with asyncio.timeout(LONG_TIMEOUT):
         while True:
             with contextlib.suppress(SdkError):
                 await call(*arguments)

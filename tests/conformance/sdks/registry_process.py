@@ -12,6 +12,7 @@ from urllib.parse import urlencode
 import aiohttp
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
+from tests.support.timeouts import TIMEOUT
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -59,7 +60,7 @@ class RestartableRegistry:
 
     async def __aenter__(self):
         self._http = aiohttp.ClientSession(
-            timeout=aiohttp.ClientTimeout(total=30), connector=aiohttp.TCPConnector(ssl=self._tls)
+            timeout=aiohttp.ClientTimeout(total=TIMEOUT), connector=aiohttp.TCPConnector(ssl=self._tls)
         )
         await self.start()
         return self
@@ -116,7 +117,7 @@ class RestartableRegistry:
         return body["instances"]
 
     async def wait_for_native_instances(
-        self, service: str, condition: Callable[[list[dict[str, Any]]], object], timeout: float = 60.0
+        self, service: str, condition: Callable[[list[dict[str, Any]]], object], timeout: float = TIMEOUT
     ) -> list[dict[str, Any]]:
         """Poll the native API until the service's instances satisfy the condition."""
         return await until(lambda: self.native_instances(service), condition, timeout)
@@ -179,7 +180,7 @@ class ReplicatedRegistry:
 
 
 async def until(
-    poll: Callable[[], Awaitable[Any]], condition: Callable[[Any], object], timeout: float = 60.0
+    poll: Callable[[], Awaitable[Any]], condition: Callable[[Any], object], timeout: float = TIMEOUT
 ) -> Any:
     """Poll until the result satisfies the condition, and return that result."""
     deadline = time.monotonic() + timeout

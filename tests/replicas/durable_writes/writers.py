@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import aiohttp
 from tests.support.storage.linearizability import IMPOSSIBLE, Contradiction, Operation, contradiction
+from tests.support.timeouts import TIMEOUT
 
 from durable_writes.records import KINDS
 
@@ -29,8 +30,6 @@ OPERATIONS_PER_RECORD = 120
 PAUSE = 0.02
 REQUEST_TIMEOUT = 15.0
 """Request timeout in seconds, longer than the registry's own."""
-
-TIMEOUT = 60.0
 
 
 class Writers:

@@ -17,14 +17,13 @@ from typing import TYPE_CHECKING, Any
 
 import aiohttp
 from tests.support.programs.debian_packages import NoPackage, unpacked
+from tests.support.timeouts import LONG_TIMEOUT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from fleet.network import EmulatedNetwork, Host
 
-TIMEOUT = 180.0
-"""A generous timeout in seconds, because a replica can take over a minute to start on a busy machine."""
 
 HTTP, SESSIONS = 8848, 7848
 """The ports that every replica listens on. Nacos gRPC clients use 9848."""
@@ -116,7 +115,7 @@ class ReplicaProcess:
                 env=environment, stdout=log, stderr=log,
             )  # fmt: skip
 
-    async def ready(self, timeout: float = TIMEOUT) -> None:
+    async def ready(self, timeout: float = LONG_TIMEOUT) -> None:
         async def is_ready() -> bool:
             assert self.running, f"{self.name} has exited: {self.log()[-3:]}"
             with contextlib.suppress(aiohttp.ClientError, TimeoutError):
@@ -136,7 +135,7 @@ class ReplicaProcess:
         """Send SIGTERM, and wait for a clean exit."""
         assert self._process is not None, f"{self.name} is not running"
         self._process.terminate()
-        async with asyncio.timeout(TIMEOUT):
+        async with asyncio.timeout(LONG_TIMEOUT):
             code = await self._process.wait()
         self._process = None
         assert code == 0, f"{self.name}: exit status {code}"
@@ -178,7 +177,7 @@ class ReplicaProcess:
     # --- requests from the replica's own host, which work during any network fault ---
 
     async def ask(
-        self, method: str, path: str, body: Any = None, *, timeout: float = TIMEOUT
+        self, method: str, path: str, body: Any = None, *, timeout: float = LONG_TIMEOUT
     ) -> tuple[int, Any]:
         """Send a request, and return the status and the body, decoded as JSON if possible."""
         if self._http is None:
@@ -290,7 +289,7 @@ class Fleet:
             self.network.move(replica.name)
         self._write_hosts_file()
 
-    async def wait_converged(self, *replicas: ReplicaProcess, timeout: float = TIMEOUT) -> float:
+    async def wait_converged(self, *replicas: ReplicaProcess, timeout: float = LONG_TIMEOUT) -> float:
         """Wait until the given replicas (default: all) converge, and return the elapsed seconds."""
         chosen = replicas or tuple(self.replicas)
         since = time.monotonic()
@@ -312,7 +311,7 @@ class Fleet:
         )
 
 
-async def until(condition: Callable[[], Any], timeout: float = TIMEOUT) -> Any:
+async def until(condition: Callable[[], Any], timeout: float = LONG_TIMEOUT) -> Any:
     deadline = time.monotonic() + timeout
     while not (found := await condition()):
         assert time.monotonic() < deadline, f"{condition.__qualname__}: timed out after {timeout:g} s"

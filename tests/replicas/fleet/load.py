@@ -16,8 +16,9 @@ import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import aiohttp
+from tests.support.timeouts import LONG_TIMEOUT
 
-from fleet.fleet import TIMEOUT, until
+from fleet.fleet import until
 from rollbook import Client, events
 from rollbook.clock import StallAwareClock
 from rollbook.model import Entry
@@ -290,7 +291,7 @@ class Load:
             print(f"ignored {len(found) - len(wrong)} anomalies because the test process stalled")
         return wrong
 
-    async def wait_all_healthy(self, timeout: float = TIMEOUT) -> None:
+    async def wait_all_healthy(self, timeout: float = LONG_TIMEOUT) -> None:
         """Wait until every subscriber and every running replica lists all instances as healthy."""
 
         async def everywhere() -> bool:

@@ -12,6 +12,7 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 import aiohttp
+from tests.support.timeouts import TIMEOUT
 
 from fleet import until
 from guarantees.history import VALID, History, Operation
@@ -77,7 +78,7 @@ class Clients:
     async def running(self, seed: int) -> AsyncIterator[None]:
         """Keep every replica under load for the duration of the block."""
         connector = aiohttp.TCPConnector(force_close=True)
-        timeout = aiohttp.ClientTimeout(total=30)
+        timeout = aiohttp.ClientTimeout(total=TIMEOUT)
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as self._http:
             # By default, aiohttp retries a PUT after a connection error, which could apply it twice.
             self._http._retry_connection = False

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 
 from tests.support.nacos.grpc_client import connected
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model.configs import compute_md5
 from rollbook.model.identifiers import ServiceKey

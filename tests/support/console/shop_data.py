@@ -7,7 +7,7 @@ import random
 
 import msgspec
 from tests.support.registry.logins import CHEAP, SECRET
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.model import Entry
 from rollbook.model.configs import make_config_key
@@ -246,7 +246,7 @@ async def break_a_service(registry, token):
     caller = await registry.client(token=lambda: token)
     caller.put(Entry(service="gateway", ip="127.0.0.1", port=8081))
     client = await connect_caller(registry, "invoices-pdf", [], token=lambda: token)
-    await asyncio.wait_for(caller.subscribe("invoices-pdf"), 10)
+    await asyncio.wait_for(caller.subscribe("invoices-pdf"), TIMEOUT)
     client.follow_config("common.yaml")
     await until(lambda: registry.server.configs.subscriptions.listeners_of(make_config_key("common.yaml")))
     await put("common.yaml", "pool:\n  max-active: 0\n", "Tune+the+pool")
@@ -262,8 +262,8 @@ async def follow_as_clients(registry, token):
     """Subscribe to services and configurations with a few clients."""
     for tag in ("", "", "blue"):
         client = await registry.client(token=lambda: token)
-        await asyncio.wait_for(client.subscribe("orders"), 10)
-        await asyncio.wait_for(client.subscribe("postgres"), 10)
+        await asyncio.wait_for(client.subscribe("orders"), TIMEOUT)
+        await asyncio.wait_for(client.subscribe("postgres"), TIMEOUT)
         client.follow_config("orders.yaml", tag=tag)
     for service, dependencies in CALLS.items():
         await connect_caller(registry, service, dependencies, token=lambda: token)
@@ -273,7 +273,7 @@ async def connect_caller(registry, service, dependencies, **options):
     """Connect a client that registers an instance of a service and subscribes to its dependencies."""
     client = await registry.client(**options)
     client.put(Entry(service=service, ip="127.0.0.1", port=8080))
-    await asyncio.wait_for(client.confirmed(), 10)
+    await asyncio.wait_for(client.confirmed(), TIMEOUT)
     for dependency in dependencies:
-        await asyncio.wait_for(client.subscribe(dependency), 10)
+        await asyncio.wait_for(client.subscribe(dependency), TIMEOUT)
     return client

@@ -14,6 +14,7 @@ import aiohttp
 from aiohttp import web
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
+from tests.support.timeouts import TIMEOUT
 from yarl import URL
 
 from clusters.tools import run
@@ -84,7 +85,7 @@ class Provider:
         self._process = await asyncio.create_subprocess_exec(
             *command, json.dumps(defaults | options), stdout=asyncio.subprocess.PIPE
         )
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while (line := await self._process.stdout.readline()) != b"ready\n":
                 assert line, "the provider exited during startup"
 

@@ -5,25 +5,14 @@ from __future__ import annotations
 import asyncio
 import copy
 import json
-import time
 
 from aiohttp import web
 from tests.support.kubernetes.fake_custom_resources import FakeCustomResources
+from tests.support.timeouts import until
 
 MANAGED = "rollbook.io/managed"
 PUBLISH = "rollbook.io/publish"
 CONFIG_MAPS = "/api/v1/configmaps"
-
-
-async def until(condition, timeout=60.0):
-    deadline = time.monotonic() + timeout
-    while not (value := condition()):
-        if time.monotonic() > deadline:
-            raise AssertionError(
-                f"timed out: {condition.__code__.co_name} {condition.__code__.co_firstlineno}"
-            )
-        await asyncio.sleep(0.005)
-    return value
 
 
 def make_pod(name="orders-1", *, namespace="shop", uid=None, annotations=None, labels=None, **more):

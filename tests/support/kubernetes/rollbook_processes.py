@@ -16,13 +16,14 @@ import aiohttp
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
+from tests.support.timeouts import TIMEOUT
 
 CONFIGURATION = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/rollbook-webhook"
 TIMES = ("--beat-interval", "1s", "--unhealthy-after", "3s", "--remove-after", "6s")
 """A fifth of the defaults, to shorten the tests."""
 
 
-async def until(look, condition, what, seconds=60.0):
+async def until(look, condition, what, seconds=TIMEOUT):
     """Poll ``look`` until its result satisfies the condition, and return that result."""
     deadline = time.monotonic() + seconds
     while not condition(seen := await look()):
@@ -78,7 +79,7 @@ class Sidecar(LoggedProcess):
         instances = await self.instances(service)
         return None if instances is None else {i["port"]: i["healthy"] for i in instances}
 
-    async def lists(self, service, wanted, seconds=60.0):
+    async def lists(self, service, wanted, seconds=TIMEOUT):
         await until(
             lambda: self.healthy(service), lambda seen: seen == wanted, f"{service}: {wanted}", seconds
         )

@@ -42,7 +42,7 @@ class BridgeProcess(LoggedProcess):
         return 0, ""
 
     async def wait_ready(self) -> None:
-        await self.wait_for_log_event("ready", 60)
+        await self.wait_for_log_event("ready")
 
     async def status(self) -> dict:
         async with aiohttp.request("GET", f"{self.url}/status") as response:

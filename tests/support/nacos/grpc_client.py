@@ -8,11 +8,10 @@ import json
 
 import grpc
 import grpc.aio
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_common.nacos import payload
 from rollbook_common.nacos.payload import Payload
-
-TIMEOUT = 10.0
 
 
 def encode_nacos_message(kind, client_ip="", **body):

@@ -10,7 +10,8 @@ from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.nacos.grpc_client import connected
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
+from tests.support.timeouts import until
 
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.kubernetes.pod_report_format import (

@@ -7,6 +7,7 @@ import contextlib
 import json
 
 from tests.support.registry.catalog import an_entry
+from tests.support.timeouts import TIMEOUT
 
 GET = b"GET /services/orders HTTP/1.1\r\nHost: x\r\n\r\n"
 HEALTH = b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -30,9 +31,9 @@ class Raw:
 
     async def answer(self):
         """Read a response, and return its status, its body, and whether it closes the connection."""
-        head = (await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), 10)).decode()
+        head = (await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), TIMEOUT)).decode()
         length = int(head.lower().split("content-length: ")[1].split("\r\n")[0])
-        body = await asyncio.wait_for(self.reader.readexactly(length), 10)
+        body = await asyncio.wait_for(self.reader.readexactly(length), TIMEOUT)
         return int(head.split()[1]), body, "connection: close" in head.lower() or "HTTP/1.0" in head
 
     async def problem(self):
@@ -41,7 +42,7 @@ class Raw:
         assert details["status"] == status
         return details, last
 
-    async def closed(self, timeout=10.0):
+    async def closed(self, timeout=TIMEOUT):
         """Read until the server closes the connection, and return the data."""
         try:
             return await asyncio.wait_for(self.reader.read(), timeout)

@@ -9,6 +9,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from tests.support.timeouts import LONG_TIMEOUT
+
 
 class NoPackage(Exception):  # noqa: N818  # describes the environment rather than a bug
     """The package is unavailable. The message explains why."""
@@ -50,6 +52,6 @@ def _fetch(package: str, cache: Path) -> None:
 
 
 def _run(*argv: str, cwd: Path) -> None:
-    done = subprocess.run(argv, cwd=cwd, capture_output=True, text=True, check=False, timeout=240)
+    done = subprocess.run(argv, cwd=cwd, capture_output=True, text=True, check=False, timeout=LONG_TIMEOUT)
     if done.returncode != 0:
         raise NoPackage(f"{' '.join(argv)}: {done.stderr.strip() or done.stdout.strip()}")

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from tests.support.network import loopback
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import LoggedProcess
+from tests.support.timeouts import TIMEOUT
 
 ROOT = Path(__file__).parents[3]
 
@@ -216,7 +217,7 @@ class Reader:
         self._running.append(await self._stack.enter_async_context(process))
         if ready := _READY[command.program]:
             await process.wait_for_log_event(
-                "application_up" if "--register" in words else ready.format(words=words), 60
+                "application_up" if "--register" in words else ready.format(words=words)
             )
 
     async def _run_command(self, command: Command) -> None:
@@ -227,7 +228,7 @@ class Reader:
             return
         # Replace an abbreviated key with the full key from the previous command's output.
         text = re.sub(r'"key":"[^"]*…"', lambda _: f'"key":"{json.loads(self._last)["key"]}"', text)
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT):
             while True:
                 status, output = await self._run("bash", "-ec", _CURL + text)
                 assert status == 0, f"{text}\nexited with status {status}: {output}"
@@ -254,7 +255,7 @@ class Reader:
             stdout=asyncio.subprocess.PIPE,
         )
         try:
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(TIMEOUT):
                 output, _ = await process.communicate()
         except TimeoutError:
             process.kill()

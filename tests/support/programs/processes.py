@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 from tests.support.network import loopback
+from tests.support.timeouts import TIMEOUT
 
 if TYPE_CHECKING:
     from tests.support.network.certificates import Authority
@@ -56,7 +57,7 @@ class LoggedProcess:
             self.process.send_signal(signal.SIGCONT)
             self.process.terminate()
         try:
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT):
                 await self.process.wait()
         except TimeoutError:
             self.process.kill()
@@ -73,7 +74,7 @@ class LoggedProcess:
         """Return the log entries with this event name."""
         return [entry for entry in self.log if entry.get("event") == event]
 
-    async def wait_for_log_event(self, event: str, seconds: float = 120) -> dict:
+    async def wait_for_log_event(self, event: str, seconds: float = TIMEOUT) -> dict:
         """Wait for a log entry with this event name, and return it."""
         async with asyncio.timeout(seconds):
             while not (found := self.find_log_events(event)):
@@ -109,7 +110,7 @@ class RegistryProcess(LoggedProcess):
         await super().__aenter__()
         tls = self._authority.trusted() if self._authority is not None else None
         self._http = aiohttp.ClientSession(
-            timeout=aiohttp.ClientTimeout(total=30), connector=aiohttp.TCPConnector(ssl=tls or True)
+            timeout=aiohttp.ClientTimeout(total=TIMEOUT), connector=aiohttp.TCPConnector(ssl=tls or True)
         )
         try:
             serving = await self.wait_for_log_event("serving")

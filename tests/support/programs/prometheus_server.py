@@ -14,6 +14,7 @@ import aiohttp
 import yaml
 from tests.support.network.ports import free_port
 from tests.support.programs.debian_packages import unpacked
+from tests.support.timeouts import TIMEOUT
 
 
 def program() -> Path:
@@ -43,7 +44,7 @@ class Prometheus:
         everything = [*found["activeTargets"], *found["droppedTargets"]]
         return {t["discoveredLabels"]["__address__"]: t["discoveredLabels"] for t in everything}
 
-    async def until(self, condition, timeout: float = 30.0):
+    async def until(self, condition, timeout: float = TIMEOUT):
         """Poll the targets until a condition holds, and return them."""
         async with asyncio.timeout(timeout):
             while not condition(targets := await self.targets()):
@@ -78,7 +79,7 @@ async def running(binary: Path, directory: Path, *scrapes: dict):
 
 
 async def _ready(process, url: str, http: aiohttp.ClientSession, log: Path) -> None:
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         while True:
             assert process.returncode is None, log.read_text()
             with contextlib.suppress(aiohttp.ClientError):

@@ -11,6 +11,8 @@ import signal
 import struct
 import termios
 
+from tests.support.timeouts import TIMEOUT
+
 _SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _HOME = "\x1b[H"
 
@@ -68,7 +70,7 @@ class TerminalProcess:
         """Wait until the screen contains all of these strings, and return its lines."""
         return await self.until(lambda screen: all(text in "\n".join(screen) for text in texts), str(texts))
 
-    async def until(self, condition, expected: str = "the condition", seconds: float = 60) -> list[str]:
+    async def until(self, condition, expected: str = "the condition", seconds: float = TIMEOUT) -> list[str]:
         """Wait until the screen satisfies a condition, and return its lines."""
         try:
             async with asyncio.timeout(seconds):

@@ -30,6 +30,7 @@ from urllib.parse import urlencode
 import msgspec
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.request_costs import MIB
+from tests.support.timeouts import LONG_TIMEOUT
 
 from rollbook import protocol
 from rollbook.model import Entry
@@ -500,7 +501,9 @@ def grpc(names, label, make_body, expected='"success": true', *, user="root", he
 
             async def send():
                 async with connected(filled.server.grpc_port) as client:
-                    response = await client.channel.unary_unary("/Request/request")(message, timeout=120)
+                    response = await client.channel.unary_unary("/Request/request")(
+                        message, timeout=LONG_TIMEOUT
+                    )
                 return response[:2000].decode(errors="replace").replace('":', '": ')
 
             return send
@@ -636,13 +639,13 @@ def session(names, label, make_frames, expected="Done", *, kind="session", **opt
             await speaker.attach(f"lease-{id(speaker)}", kind=kind)
             await speaker.say(*encoded, last)
             outcome = ""
-            while b"end-of-burst" not in (data := (await speaker.ws.receive(timeout=120)).data):
+            while b"end-of-burst" not in (data := (await speaker.ws.receive(timeout=LONG_TIMEOUT)).data):
                 if b"snapshot" not in data[:20]:
                     outcome = (
                         repr(speaker.codec.decode_registry_frame(data))[:500] if len(data) < 5000 else "large"
                     )
             await speaker.say(protocol.Release(id=98))
-            while (await speaker.ws.receive(timeout=120)).data != released:
+            while (await speaker.ws.receive(timeout=LONG_TIMEOUT)).data != released:
                 pass
             await speaker.ws.close()
             return outcome

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.programs.processes import RegistryProcess
+from tests.support.timeouts import LONG_TIMEOUT
 
 from rollbook.model.limits import MAX_CONFIG_BYTES
 
@@ -91,7 +92,7 @@ class MeasuredRegistry(RegistryProcess):
                 return False
         return True
 
-    async def wait_for_content(self, shape: Shape, *, seconds: float = 240, **names: str) -> None:
+    async def wait_for_content(self, shape: Shape, *, seconds: float = LONG_TIMEOUT, **names: str) -> None:
         async with asyncio.timeout(seconds):
             while not await self.has_content(shape, **names):
                 await asyncio.sleep(0.2)

@@ -8,7 +8,8 @@ import contextlib
 import aiohttp
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import key_of
-from tests.support.registry.servers import Registry, until
+from tests.support.registry.servers import Registry
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
@@ -128,7 +129,7 @@ class Replicas:
         await until(see_each_other_serving)
         return started
 
-    async def wait_for_convergence(self, *replicas, timeout=10.0):
+    async def wait_for_convergence(self, *replicas, timeout=TIMEOUT):
         """Wait until the replicas have converged."""
 
         def have_converged():

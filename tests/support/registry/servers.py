@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import time
 
 import aiohttp
 import msgspec
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import protocol
 from rollbook.client import Client
@@ -17,14 +16,6 @@ from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.runtime.metrics import MetricsRegistry
-
-
-async def until(condition, timeout=10.0):
-    deadline = time.monotonic() + timeout
-    while not (value := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting at line {condition.__code__.co_firstlineno}"
-        await asyncio.sleep(0.005)
-    return value
 
 
 def make_api_context(registry):
@@ -54,7 +45,7 @@ class RawSessionClient:
                 await self.ws.send_bytes(data)
 
     async def hear(self, kind=None):
-        data = (await self.ws.receive(timeout=10)).data
+        data = (await self.ws.receive(timeout=TIMEOUT)).data
         assert isinstance(data, bytes) is self.codec.is_binary
         frame = self.codec.decode_registry_frame(data)
         assert kind is None or isinstance(frame, kind), frame

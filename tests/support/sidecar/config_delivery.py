@@ -7,6 +7,7 @@ import contextlib
 
 from aiohttp import web
 from tests.support.network.ports import free_port
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
@@ -62,7 +63,7 @@ async def wait_for_states(registry, *states, data_id="app.yaml"):
     """Wait until a configuration's clients are in these states, and return the client list."""
     found = None
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while True:
                 found = (await registry.request("GET", f"/configs/{data_id}/clients"))[1]
                 if tuple(client["state"] for client in found["clients"]) == states:

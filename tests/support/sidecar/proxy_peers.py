@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from tests.support.timeouts import TIMEOUT
+
 from rollbook.model import Instance
 from rollbook.model.identifiers import format_instance_key
 
@@ -67,7 +69,7 @@ class Backend:
             writer.transport.abort()
 
     async def until(self, condition) -> None:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(TIMEOUT):
             while not condition():
                 self.changed.clear()
                 await self.changed.wait()
@@ -103,19 +105,19 @@ class RawProxyClient:
         self.writer = writer
 
     async def head(self) -> bytes:
-        return await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), 10)
+        return await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), TIMEOUT)
 
     async def ask(self, data: bytes) -> tuple[bytes, bytes]:
         """Send a request, and return the headers and body of its response, which needs a Content-Length."""
         self.writer.write(data)
         head = await self.head()
         lengths = [line for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:")]
-        return head, await asyncio.wait_for(self.reader.readexactly(int(lengths[0][15:])), 10)
+        return head, await asyncio.wait_for(self.reader.readexactly(int(lengths[0][15:])), TIMEOUT)
 
     async def rest(self) -> bytes:
         """Read until the connection is closed, and return the data."""
         try:
-            return await asyncio.wait_for(self.reader.read(), 10)
+            return await asyncio.wait_for(self.reader.read(), TIMEOUT)
         except ConnectionError:
             return b""
 

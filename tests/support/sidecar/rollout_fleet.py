@@ -13,7 +13,8 @@ import msgspec
 import structlog.testing
 from click.testing import CliRunner
 from tests.support.registry.catalog import an_entry
-from tests.support.registry.servers import RawSessionClient, until
+from tests.support.registry.servers import RawSessionClient
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model.configs import compute_md5
@@ -148,7 +149,7 @@ class Fleet:
         return pod
 
     async def wait_for_client(self, name, **fields):
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(TIMEOUT):
             while True:
                 clients = (await self.registry.request("GET", f"{APP}/clients"))[1]["clients"]
                 if any(

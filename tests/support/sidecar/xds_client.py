@@ -15,6 +15,7 @@ from envoy.extensions.filters.network.http_connection_manager.v3.http_connection
     HttpConnectionManager,
 )
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_common.grpc.xds_bootstrap import make_xds_bootstrap
 
@@ -23,7 +24,6 @@ LDS = "type.googleapis.com/envoy.config.listener.v3.Listener"
 CDS = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 EDS = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 
-TIMEOUT = 60.0
 _NO_PROXY = ("grpc.enable_http_proxy", 0)
 
 

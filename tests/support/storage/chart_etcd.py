@@ -13,6 +13,7 @@ from pathlib import Path
 import aiohttp
 from tests.support.network.ports import free_port
 from tests.support.storage.etcd_cluster import program
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
 from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
@@ -111,7 +112,7 @@ class Members:
 
     async def ready(self, *ordinals):
         """Wait until members report ready at the kubelet's probe address."""
-        async with aiohttp.ClientSession() as http, asyncio.timeout(60):
+        async with aiohttp.ClientSession() as http, asyncio.timeout(TIMEOUT):
             for ordinal in ordinals:
                 while True:
                     assert self.processes[ordinal].returncode is None, (
@@ -162,7 +163,7 @@ class Members:
 
 async def write_with_retries(store, change):
     """Retry a write until it succeeds, because a leader election may be in progress."""
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while True:
             try:
                 return await store.write_batch([change])

@@ -10,6 +10,7 @@ import random
 import sys
 
 import aiohttp
+from tests.support.timeouts import TIMEOUT
 
 WRITERS = 8
 PORTS = (1, 2, 3)
@@ -132,7 +133,7 @@ async def _registry(directory):
     )  # fmt: skip
     log = []
     try:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while not log or log[-1].get("event") != "serving":
                 line = await process.stderr.readline()
                 assert line, f"the registry exited during startup: {log}"

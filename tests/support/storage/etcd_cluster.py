@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 from tests.support.network.ports import free_port
+from tests.support.timeouts import TIMEOUT
 
 from clusters.recipe import CONDA_ENVIRONMENTS
 from clusters.testbed import Testbed
@@ -114,7 +115,7 @@ class Member:
 
     async def ready(self, session: aiohttp.ClientSession) -> None:
         """Wait until the member serves a request that requires a quorum."""
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while True:
                 with contextlib.suppress(aiohttp.ClientError, TimeoutError):
                     async with session.post(
@@ -191,7 +192,7 @@ class Etcd:
 
     async def leader(self) -> Member:
         """Wait until a leader has been elected, and return it."""
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while True:
                 for number, member in enumerate(self.members):
                     status = await self.ask("/v3/maintenance/status", {}, member=number)

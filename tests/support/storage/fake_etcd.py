@@ -12,8 +12,7 @@ from typing import NamedTuple
 
 from aiohttp import web
 from tests.support.network.ports import free_port
-
-WAIT = 10.0
+from tests.support.timeouts import TIMEOUT
 
 
 class KeyRevision(NamedTuple):
@@ -219,7 +218,7 @@ class ScriptedEtcd:
 
     async def watched(self) -> None:
         """Wait until at least one watch is open."""
-        async with asyncio.timeout(WAIT):
+        async with asyncio.timeout(TIMEOUT):
             while not self.watches:
                 self._watched.clear()
                 await self._watched.wait()

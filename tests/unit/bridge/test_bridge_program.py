@@ -9,6 +9,7 @@ import pytest
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
 from tests.support.nacos.fake_server import FakeNacos
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import Client, Entry
 from rollbook.errors import Problem
@@ -169,7 +170,7 @@ async def test_shutdown_does_not_hang_on_unresponsive_sides(sides):
     for registry in (sides.local, sides.remote):
         registry.stop()
     bridge.process.terminate()
-    assert await asyncio.wait_for(bridge.process.wait(), 20) == 0
+    assert await asyncio.wait_for(bridge.process.wait(), TIMEOUT) == 0
     for registry in (sides.local, sides.remote):
         registry.resume_process()
 

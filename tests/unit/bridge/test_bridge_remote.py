@@ -16,7 +16,7 @@ from tests.support.nacos.fake_server import FakeNacos
 from tests.support.network.ports import free_port
 from tests.support.registry.fixtures import start, tls  # noqa: F401
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
@@ -119,7 +119,7 @@ async def test_bridge_distinguishes_per_connection_limits_from_quotas(
     monkeypatch.setattr(connection, "RATE_LIMIT_DELAYS", (3600,))  # a fixed limit must not be retried
     registry = await start(nacos_grpc=True, grpc_port=free_port(), max_entries=3, max_instances=2)
     link, limits = await (await open_rollbook(registry)).connect("naming"), SessionLimits()
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         per_connection = await failure_of(link.set_instances(ORDERS, instances(1, 2, 3, 4)))
         quota = await failure_of(link.set_instances(ORDERS, instances(1, 2, 3)))
     assert (limits.learn_from(per_connection), is_rejection(per_connection)) == (True, False)
@@ -400,7 +400,7 @@ async def test_a_revoked_token_is_replaced_with_a_single_login(fake_nacos, open_
 async def test_a_token_is_renewed_before_it_expires(fake_nacos, open_remote):
     fake_nacos.token_ttl = 1
     remote = await open_remote(fake_nacos.address, credentials="nacos:any")
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         while fake_nacos.requests[LOGIN] < 2:
             await remote.list_services("public")
             await asyncio.sleep(0.05)

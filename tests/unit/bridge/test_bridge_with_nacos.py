@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import Entry, ServiceKey
 from rollbook_common.nacos.messages import GrpcInstance
@@ -31,7 +32,7 @@ def host(port, **fields):
     return GrpcInstance(ip=IP, port=port, **fields)
 
 
-async def wait_listed(side, service, expected, seconds=60):
+async def wait_listed(side, service, expected, seconds=TIMEOUT):
     """Wait until a Rollbook client or Nacos lists these ports, each with its origin."""
 
     async def read():
@@ -69,7 +70,7 @@ async def test_surviving_replica_corrects_stale_copies_before_they_expire(sides,
     async def read_weights():
         return {instance.port: instance.weight for instance in east.follow(ORDERS).view.instances}
 
-    await until(read_weights, lambda seen: seen == {1: 2.0, 3: 1.0}, "the copies are updated", 8)
+    await until(read_weights, lambda seen: seen == {1: 2.0, 3: 1.0}, "the copies are updated")
 
 
 @pytest.mark.thorough

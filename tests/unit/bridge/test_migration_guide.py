@@ -113,7 +113,6 @@ async def wait_for(look, expected):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 async def test_following_the_guide_ends_with_a_nacos_that_can_be_switched_off(
     unused_nacos, tmp_path, monkeypatch
 ):
@@ -222,7 +221,6 @@ async def test_following_the_guide_ends_with_a_nacos_that_can_be_switched_off(
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(600)
 async def test_instances_in_every_state_migrate_without_skipped_items(unused_nacos, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "nacos-admin").write_text("nacos:secret\n")

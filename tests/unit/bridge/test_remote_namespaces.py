@@ -43,7 +43,7 @@ async def test_nothing_is_exported_until_the_namespace_exists(nacos, tmp_path):
         assert f"did you mean public={id_}?" in errors
 
         bridge = await sides.bridge(*flags, ready=False)
-        assert f"did you mean public={id_}?" in (await bridge.wait_for_log_event("link_down", 30))["error"]
+        assert f"did you mean public={id_}?" in (await bridge.wait_for_log_event("link_down"))["error"]
         assert (await bridge.get("/readyz"))[0] == 503
         assert (await nacos.instances(service), await nacos.content(config)) == ([], None)
 

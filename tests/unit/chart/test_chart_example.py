@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import yaml
 from tests.support.network.ports import free_port
+from tests.support.timeouts import TIMEOUT
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "orders"
 OBJECTS = {
@@ -75,7 +76,7 @@ def running(name: str, directory: Path, **replaced: str):
 
 
 def get(url: str):
-    with urllib.request.urlopen(url, timeout=10) as answer:
+    with urllib.request.urlopen(url, timeout=TIMEOUT) as answer:
         return json.load(answer)
 
 
@@ -85,7 +86,7 @@ def test_orders_returns_its_pod_name_and_exits_on_sigterm(tmp_path):
         assert get(f"{url}/healthz")["service"] == "orders"
         assert get(f"{url}/x") == {"service": "orders", "pod": socket.gethostname(), "path": "/x"}
         process.send_signal(signal.SIGTERM)
-        assert process.wait(timeout=30) == 0
+        assert process.wait(timeout=TIMEOUT) == 0
 
 
 class FakeRegistryHandler(http.server.BaseHTTPRequestHandler):
@@ -117,7 +118,7 @@ def test_caller_sends_requests_to_the_listed_instance(tmp_path, monkeypatch):
             monkeypatch.setattr(FakeRegistryHandler, "instances", [there])
             assert get(url) == "hello"
             process.send_signal(signal.SIGTERM)
-            assert process.wait(timeout=30) == 0
+            assert process.wait(timeout=TIMEOUT) == 0
         registry.shutdown()
 
 

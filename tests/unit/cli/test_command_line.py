@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.programs.terminal import TerminalProcess
 from tests.support.registry.catalog import an_entry
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.net.registry_address import guess_http_urls
 from rollbook_cli.commands import main
@@ -161,7 +162,7 @@ async def test_watch_continues_when_the_registry_returns(start, tmp_path):
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             assert b"10.0.0.1:1 " in await watching.stdout.readuntil(b"\n\n")
             await stop(registry)
             assert (await watching.stderr.readline()).endswith(b"; retrying\n")
@@ -376,7 +377,7 @@ async def test_watch_prints_one_line_of_json_for_each_change(registry):
             stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
         try:
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT):
                 assert await read() == ("listed", "orders", 8080, True)
                 async with client.register(an_entry(port=1)):
                     assert await read() == ("added", "orders", 1, True)

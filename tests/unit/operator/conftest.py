@@ -12,7 +12,8 @@ import pytest
 from aiohttp import WSMsgType, web
 from aiohttp.test_utils import TestServer
 from kubernetes.aio.client import Configuration
-from tests.support.kubernetes.fake_api_server import FakeKube, make_pod, until
+from tests.support.kubernetes.fake_api_server import FakeKube, make_pod
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.errors import Problem

@@ -8,9 +8,10 @@ import time
 
 import pytest
 from structlog.testing import CapturingLogger
-from tests.support.kubernetes.fake_api_server import make_pod, until
+from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.fake_custom_resources import CRDS, CRDS_PATH, GROUP_PATH, KINDS
 from tests.support.registry.servers import starter
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
 from rollbook_operator import retry
@@ -52,7 +53,7 @@ class Rig:
             yield app
         finally:
             app.stop()
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT):
                 await task
             self.server.end_watches()
             self.custom.end_watches()
@@ -67,11 +68,11 @@ class Rig:
         return {instance.port for instance in service.instances.values()} if service else set()
 
     async def wait_for_ports(self, *ports, name="db"):
-        await until(lambda: self.ports(name) == set(ports), 30)
+        await until(lambda: self.ports(name) == set(ports))
 
     async def wait_for_watch(self, plural):
         """Wait until kopf is watching a kind and the resulting list request has been sent."""
-        await until(lambda: self.custom.watches[plural], 30)
+        await until(lambda: self.custom.watches[plural])
         await asyncio.sleep(WATCH_PAUSE)
 
     async def check_other_watches(self):
@@ -79,7 +80,7 @@ class Rig:
         self.server.put(make_pod())
         self.custom.put(POLICIES, "orders", {"service": "orders", "protectThreshold": 0.5})
         await self.wait_for_ports(8080, name="orders")
-        await until(lambda: "status" in self.custom.objects[POLICIES]["orders"], 30)
+        await until(lambda: "status" in self.custom.objects[POLICIES]["orders"])
 
 
 @pytest.fixture
@@ -131,10 +132,10 @@ async def test_kopf_does_not_retain_a_pod_after_its_event(rig):
 
     async with rig.operator():
         rig.server.put(make_pod())
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while not has_worker():
                 await asyncio.sleep(0)
-        await until(lambda: not has_worker(), 4)
+        await until(lambda: not has_worker())
         await rig.wait_for_ports(8080, name="orders")
 
 

@@ -8,6 +8,7 @@ import signal
 
 import aiohttp
 import pytest
+from tests.support.timeouts import TIMEOUT
 from yarl import URL
 
 from rollbook.errors import Problem
@@ -56,7 +57,7 @@ async def running(kube, kube_server, registry, tmp_path, *, interval=60.0, **mor
     finally:
         started.cancel()
         operator.stop()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             await task
 
 
@@ -299,7 +300,7 @@ async def test_standby_responds_to_probes_and_can_be_stopped(
         assert (await get(waiting, "/readyz"))[0] == 200
         assert (await get(waiting, "/healthz"))[1] == '{"status": "ok", "epoch": 0}'
         waiting.stop()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             await task
     assert len(registry.attached) == 1
 
@@ -317,7 +318,7 @@ async def test_operator_stopped_while_taking_the_lease_releases_it(
     late.stop()
     await asyncio.sleep(0.05)
     answered.set()
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         await task
     assert not kube_server.objects[LEASE]["spec"]["holderIdentity"]
     assert kube_server.objects[LEASE]["metadata"]["annotations"]["rollbook.io/entries"] == "7"
@@ -409,9 +410,9 @@ async def test_watches_retry_auth_errors_with_bounded_backoff(
         )
         assert kube_server.count("REFUSED", "/api/v1/pods") < 100, "requests are throttled"
         kube_server.forbidden.clear()
-        await eventually(lambda: {e.owner for e in registry.entries.values()} == {"uid-new"}, 30)
+        await eventually(lambda: {e.owner for e in registry.entries.values()} == {"uid-new"})
         # The next reconcile is a minute away, so only the watches can detect the following changes.
-        await eventually(lambda: len(kube_server.watchers) == 2, 2)
+        await eventually(lambda: len(kube_server.watchers) == 2)
         kube_server.put(pod("labelled"))
         kube_server.put(pod("plain", labels={}))
         await eventually(lambda: len(registry.entries) == 3)
@@ -422,7 +423,7 @@ async def test_healthz_reports_time_since_the_last_watch_and_reconcile(
 ):
     ages = ("seconds_since_watch", "seconds_since_reconcile")
     kube_server.put(pod("a-1"))
-    async with running(kube, kube_server, registry, tmp_path) as operator, asyncio.timeout(60):
+    async with running(kube, kube_server, registry, tmp_path) as operator, asyncio.timeout(TIMEOUT):
         await eventually(lambda: registry.synced)
 
         async def read_health():

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.servers import starter
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
@@ -41,7 +42,7 @@ async def running_operator(kube, registry, directory, **more):
         yield operator
     finally:
         operator.stop()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             await task
 
 

@@ -11,8 +11,9 @@ import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
 from kubernetes.aio.client import Configuration
-from tests.support.kubernetes.fake_api_server import PUBLISH, FakeKube, make_pod, until
+from tests.support.kubernetes.fake_api_server import PUBLISH, FakeKube, make_pod
 from tests.support.registry.servers import starter
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.client import Client
 from rollbook.errors import Problem
@@ -102,7 +103,7 @@ class SharedRegistryHarness:
             yield task
         finally:
             app.stop()
-            await asyncio.wait_for(task, 60)
+            await asyncio.wait_for(task, TIMEOUT)
 
     async def request(self, method, path, **options):
         status, body, _ = await self.registry.request(method, path, **options)
@@ -119,7 +120,7 @@ class SharedRegistryHarness:
 
     async def wait_for(self, expected):
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(40):
+            async with asyncio.timeout(TIMEOUT):
                 while await self.contents() != expected:
                     await asyncio.sleep(0.05)
         assert await self.contents() == expected
@@ -235,7 +236,7 @@ async def test_records_without_a_claim_are_left_to_the_cluster_that_has_their_re
         assert f"the {missing} shop/first, which does not exist here" in await other.wait_for_refusal()
     assert (await harness.contents(), await harness.claim()) == (FIRST, None)
     async with harness.operator(await harness.cluster("one")):
-        async with asyncio.timeout(40):
+        async with asyncio.timeout(TIMEOUT):
             while await harness.claim() != "one":
                 await asyncio.sleep(0.05)
 
@@ -303,7 +304,7 @@ async def test_running_operator_renews_a_lost_claim_and_stops_for_another_cluste
     first = await harness.cluster("one")
 
     async def lose_the_claim():
-        async with harness.operator(first) as running, asyncio.timeout(60):
+        async with harness.operator(first) as running, asyncio.timeout(TIMEOUT):
             await harness.wait_for(FIRST)
             await harness.remove_claim()
             while await harness.claim() != "one":

@@ -7,7 +7,8 @@ import contextlib
 
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
-from tests.support.registry.servers import Registry, until
+from tests.support.registry.servers import Registry
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -17,8 +18,6 @@ from rollbook_registry.app.settings import RegistrySettings
 
 TLS_TOO = True
 LOOPS = ("uvloop",)
-
-TIMEOUT = 15.0
 
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
@@ -266,7 +265,7 @@ async def test_pattern_subscription_tracks_added_and_removed_services(start):
         (shop,) = shops.services.values()
         assert shop.pick().port == 1
         async with writer.register(an_entry(3, service="shop-b")):
-            services = await asyncio.wait_for(shops.wait_for(lambda s: len(s) == 2), 10)
+            services = await asyncio.wait_for(shops.wait_for(lambda s: len(s) == 2), TIMEOUT)
             await services[key_of("shop-b")].wait_for(lambda instances: [i.port for i in instances] == [3])
             # Subscribing by name returns the same subscription object.
             assert await reader.subscribe("shop-b") is services[key_of("shop-b")]
@@ -276,10 +275,10 @@ async def test_pattern_subscription_tracks_added_and_removed_services(start):
             writer.put(an_entry(4, service="shop-b"))
             await services[key_of("shop-b")].wait_for(lambda instances: len(instances) == 2)
         writer.drop(an_entry(4, service="shop-b").ref)
-        await asyncio.wait_for(services[key_of("shop-b")].wait_for(lambda instances: not instances), 10)
+        await asyncio.wait_for(services[key_of("shop-b")].wait_for(lambda instances: not instances), TIMEOUT)
         registry.core.subscriptions.end_initial_sync()
         registry.core._cleaned_up_at = float("-inf")
-        await asyncio.wait_for(shops.wait_for(lambda s: len(s) == 1), 10)
+        await asyncio.wait_for(shops.wait_for(lambda s: len(s) == 1), TIMEOUT)
         reader.unfollow_matching(shops.pattern)
         assert not reader.session.views
         await until(lambda: registry.core.subscriptions.subscription_count == 0)
@@ -294,7 +293,7 @@ async def test_rejected_pattern_subscription_raises_an_error(start):
             await client.subscribe_matching("*")
         assert not client.session.patterns
         some = client.follow_matching(Pattern(service="*"))
-        await asyncio.wait_for(some.wait_for(lambda s: len(s) == 1 and some.problem is not None), 10)
+        await asyncio.wait_for(some.wait_for(lambda s: len(s) == 1 and some.problem is not None), TIMEOUT)
         with pytest.raises(Problem, match="--max-patterns"):
             await client.subscribe_matching("b*")
         with pytest.raises(Problem, match="invalid pattern"):
@@ -307,7 +306,7 @@ async def test_pattern_subscription_supports_async_iteration(registry):
     reader, writer = await registry.client(), await registry.client()
     matching = await reader.subscribe_matching("*", group="*")
     seen = []
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         async for services in matching:
             seen.append({str(key) for key in services})
             if len(services) == 2:

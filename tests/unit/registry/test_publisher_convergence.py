@@ -8,7 +8,7 @@ import pytest
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model.instances import REMOVE_AFTER_KEY
@@ -163,7 +163,7 @@ async def test_a_deregistration_survives_the_loss_of_the_replica_that_confirmed_
 
 async def test_a_deregistration_is_repeated_if_the_lease_had_moved(registry):
     client = await registry.client()
-    async with client.register(an_entry(), an_entry(81)), asyncio.timeout(10):
+    async with client.register(an_entry(), an_entry(81)), asyncio.timeout(TIMEOUT):
         lease = registry.catalog.get_lease(client.session.lease)
         registry.core.apply(
             lambda c, now: c.registrations.attach_lease(lease.id, kind=lease.kind, term=0, holder="", now=now)

@@ -10,14 +10,12 @@ import random
 import pytest
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import Client, Entry, Problem, events, timeouts
 from rollbook.patterns import Pattern
 
 pytestmark = pytest.mark.slow
-
-TIMEOUT = 20.0
 
 
 def with_timeout(work):

@@ -15,7 +15,7 @@ from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 from tests.support.platforms.markers import OTHER_LOOPBACK
 from tests.support.registry.catalog import a_ref, an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import Client, events, protocol, timeouts
 from rollbook._session import connection
@@ -25,8 +25,6 @@ from rollbook.timeouts import MAX_BACKOFF, MIN_BACKOFF
 from rollbook_registry.api.sessions import connections
 
 pytestmark = pytest.mark.slow
-
-TIMEOUT = 30.0
 
 
 class InOrder(random.Random):

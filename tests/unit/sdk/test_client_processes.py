@@ -14,13 +14,13 @@ import pytest
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
 from tests.support.registry.catalog import a_ref, an_entry
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import Client, protocol, timeouts
 
 pytestmark = pytest.mark.slow
 
-TIMEOUT = 60.0
 SERVICES = 1000
 
 

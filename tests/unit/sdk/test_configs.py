@@ -6,13 +6,11 @@ import asyncio
 
 import pytest
 from tests.support.configs.config_center import ALICE, KEY
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import Client, Problem, events
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.core.records import GrayRule
-
-pytestmark = pytest.mark.timeout(60)
 
 
 async def publish(registry, text, key=KEY, **options):

@@ -10,11 +10,10 @@ import pytest
 from tests.support.configs.config_center import ALICE, KEY
 from tests.support.registry.replicas import replicas
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import Client, events
 from rollbook.errors import Problem
-
-pytestmark = pytest.mark.timeout(120)
 
 
 async def publish(server, text):
@@ -55,7 +54,7 @@ async def test_versions_stay_in_order_while_replicas_are_replaced(tmp_path):
                         if rng.random() < 0.3:
                             etcd.cut_watches()
                     client.hurry()
-                    async with asyncio.timeout(20):
+                    async with asyncio.timeout(TIMEOUT):
                         await config.wait_for(lambda present, text=text: present.content == text)
                     await cluster.ready(stopped)
     assert versions == sorted(set(versions))

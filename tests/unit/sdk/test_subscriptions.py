@@ -12,7 +12,7 @@ import aiohttp
 import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import Balancing, Client, Problem, events
 from rollbook._waiters_and_coalescing import ChangeCoalescer, SubscriptionState
@@ -357,7 +357,7 @@ async def test_changes_over_a_real_session(registry):
         await until(lambda: seen[1:] == [[[], [1], []]])
     await until(lambda: seen[2:] == [[[], [], [1]]])
     client.unfollow(ORDERS)
-    await asyncio.wait_for(following, 10)
+    await asyncio.wait_for(following, TIMEOUT)
 
 
 # --- listing services -----------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ import pytest
 from aiohttp import web
 from tests.support.network import ports
 from tests.support.registry.fixtures import pytest_asyncio_loop_factories
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model import Instance
@@ -117,7 +118,7 @@ class ScriptedRegistry:
 
     async def until(self, condition) -> None:
         """Wait until the received frames satisfy a condition."""
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(TIMEOUT):
             while not condition():
                 self.frame_received.clear()
                 await self.frame_received.wait()
@@ -298,15 +299,4 @@ def service():
 
 @pytest.fixture
 def eventually():
-    """Return a function that polls a sync or async condition until it is true."""
-
-    async def wait(condition, seconds: float = 5.0):
-        async with asyncio.timeout(seconds):
-            while True:
-                found = condition()
-                found = await found if asyncio.iscoroutine(found) else found
-                if found:
-                    return found
-                await asyncio.sleep(0.01)
-
-    return wait
+    return until

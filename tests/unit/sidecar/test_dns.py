@@ -19,6 +19,7 @@ from tests.support.kubernetes.rollbook_processes import until as poll
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import starter
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
@@ -41,7 +42,7 @@ class Scene:
 
     async def ask(self, name, type_="A", send=dns.asyncquery.udp, **options):
         query = dns.message.make_query(name if name.endswith(".") else f"{name}.rollbook", type_, **options)
-        return await send(query, "127.0.0.1", port=self.port, timeout=30)
+        return await send(query, "127.0.0.1", port=self.port, timeout=TIMEOUT)
 
     async def resolve(self, name, type_="A"):
         return [str(record) for records in (await self.ask(name, type_)).answer for record in records]
@@ -156,7 +157,7 @@ if sys.platform == "linux":  # Other systems have only one loopback address.
     async def test_a_wildcard_listener_responds_from_the_address_that_was_asked(tmp_path, host):
         async with starter(tmp_path) as start, Scene().running(await start(), dns_host=host) as scene:
             query = dns.message.make_query("rollbook", "NS")
-            response = await dns.asyncquery.udp(query, "127.0.0.2", port=scene.port, timeout=30)
+            response = await dns.asyncquery.udp(query, "127.0.0.2", port=scene.port, timeout=TIMEOUT)
         assert str(response.answer[0]) == "rollbook. 1 IN NS 127-0-0-2.addr.rollbook."
         assert str(response.additional[0]) == "127-0-0-2.addr.rollbook. 1 IN A 127.0.0.2"
 

@@ -28,7 +28,7 @@ async def test_unused_features_load_no_code_and_run_no_timers(registry, eventual
     flags = ("--registry", registry.address, "--lookup-port", 0, "--hooks-port", 0, "--subscribe", "orders")
     async with InspectedProcess("rollbook_sidecar.cli", *flags) as sidecar:
         await sidecar.wait_for_log_event("serving")
-        await eventually(lambda: registry.frames, 30)
+        await eventually(lambda: registry.frames)
         await sidecar.inspect()
     assert sidecar.find_modules(*LOADED_ON_DEMAND) == set()
     assert sidecar.find_modules("rollbook_sidecar.proxy") == {"rollbook_sidecar.proxy"}

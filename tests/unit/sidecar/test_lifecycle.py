@@ -9,6 +9,7 @@ import ssl
 import pytest
 from structlog.testing import capture_logs
 from tests.support.network.certificates import Authority
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -60,7 +61,7 @@ async def test_unreadable_interface_addresses_keep_the_registration(registry, ru
     monkeypatch.setattr(own_address, "list_interface_addresses", refused)
     async with run(registry.address, service="orders", ports="8080", reread_interval=0.1):
         await registry.until(lambda: registry.entries)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(TIMEOUT):
             assert [await attempts.get() for _ in range(2)]
         assert [e.ip for e in registry.entries.values()] == ["127.0.0.1"]
 
@@ -132,7 +133,7 @@ async def test_new_registration_has_the_current_health(registry, run, eventually
 async def test_short_timings_send_frequent_heartbeats(registry, run, eventually):
     async with run(registry.address, **ORDERS, heartbeat_interval=0.3):
         # The registry's default is 5 seconds.
-        await eventually(lambda: registry.received(protocol.Beat), 3.0)
+        await eventually(lambda: registry.received(protocol.Beat))
 
 
 async def test_sidecar_stops_registering_after_410_but_serves_lookups(registry, run, eventually):

@@ -14,6 +14,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 from tests.support.network.certificates import Authority
+from tests.support.timeouts import TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +66,7 @@ async def get(eventually):
                         body = await response.json(content_type=None)
                         return (response, body) if accept(response, body) else None
 
-            return await eventually(once, 120.0)
+            return await eventually(once)
 
         yield ask
 
@@ -111,7 +112,7 @@ main()
         *("--ports", 8080, "--lookup-port", free_port(), "--hooks-port", 0),
         stdout=asyncio.subprocess.PIPE,
     )
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         assert await sidecar.stdout.readline() == b"asked\n"
         sidecar.send_signal(signal.SIGTERM)
         await sidecar.communicate()
@@ -251,7 +252,7 @@ async def test_restart_without_a_registry_uses_the_cache_file(start, get, free_p
         lookup_port, "/services/orders", lambda r, body: r.status == 200 and body["instances"]
     )
     copy = tmp_path / "copy" / f"lists-{lookup_port}"
-    await eventually(lambda: copy.exists() and b"orders" in copy.read_bytes(), 60.0)
+    await eventually(lambda: copy.exists() and b"orders" in copy.read_bytes())
     registry.kill()
     sidecar.kill()
     await asyncio.gather(registry.wait(), sidecar.wait())

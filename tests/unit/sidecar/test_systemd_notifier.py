@@ -9,6 +9,7 @@ import socket
 
 import pytest
 from tests.support.platforms.markers import requires_abstract_sockets
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_sidecar.lifecycle.systemd_notifier import SystemdNotifier
 
@@ -20,7 +21,7 @@ def systemd(request, tmp_path, monkeypatch):
     name = "notify" if request.param == "path" else f"@rollbook-{secrets.token_hex(8)}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(name.replace("@", "\0") if name.startswith("@") else name)
-        listener.settimeout(5)
+        listener.settimeout(TIMEOUT)
         yield listener, name
 
 
@@ -56,5 +57,5 @@ async def test_watchdog_is_notified_at_half_its_interval(systemd, monkeypatch):
 async def test_missing_systemd_is_ignored(environment):
     notifier = SystemdNotifier(environment)
     notifier.notify_ready()
-    await asyncio.wait_for(notifier.feed_watchdog(), 5)
+    await asyncio.wait_for(notifier.feed_watchdog(), TIMEOUT)
     notifier.notify_stopping()

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import aiohttp
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
+from tests.support.timeouts import LONG_TIMEOUT
 
 from rollbook.client import Client
 from rollbook_common.kubernetes.kubernetes_api import (
@@ -42,7 +43,7 @@ ZONE = "zone-a"
 REGION = "region-1"
 
 
-async def until(condition: Callable[[], Any], what: str, seconds: float = 120.0) -> Any:
+async def until(condition: Callable[[], Any], what: str, seconds: float = LONG_TIMEOUT) -> Any:
     deadline = time.monotonic() + seconds
     while not (value := condition()):
         if time.monotonic() > deadline:
@@ -231,7 +232,7 @@ class Watcher:
         """The most recent state."""
         return self.states[-1][1] if self.states else {}
 
-    async def wait_for_state(self, wanted: dict[str, bool], seconds: float = 120.0) -> None:
+    async def wait_for_state(self, wanted: dict[str, bool], seconds: float = LONG_TIMEOUT) -> None:
         """Wait until the current state equals `wanted`."""
         with contextlib.suppress(AssertionError):
             await until(lambda: self.states and self.now == wanted, "", seconds)
@@ -266,7 +267,7 @@ class ControlPlane:
     async def _create(self, path: str, body: dict[str, Any]) -> None:
         """Create an object unless it exists. If it is still terminating, wait and then recreate it."""
         name = body["metadata"]["name"]
-        async with asyncio.timeout(180):
+        async with asyncio.timeout(LONG_TIMEOUT):
             while True:
                 try:
                     await self.kube.request("POST", path, body=body)

@@ -48,7 +48,7 @@ async def start_bridge(sides, nacos, direction):
 
 
 async def wait_for_content(nacos, key, text):
-    await until(lambda: nacos.content(key), lambda seen: seen == text, f"{key} is {text}", 30)
+    await until(lambda: nacos.content(key), lambda seen: seen == text, f"{key} is {text}")
 
 
 async def read_warnings(bridge):

@@ -47,7 +47,7 @@ async def history(registry, name, **query):
 
 
 async def wait_for_text(registry, name, text, **query):
-    await until(lambda: read(registry, name, **query), lambda seen: seen == text, f"{name} is {text}", 30)
+    await until(lambda: read(registry, name, **query), lambda seen: seen == text, f"{name} is {text}")
 
 
 async def wait_for_skipped(bridge, **expected):
@@ -56,7 +56,7 @@ async def wait_for_skipped(bridge, **expected):
             item["name"].rpartition("/")[2]: item["reason"] for item in (await bridge.status())["skipped"]
         }
 
-    await until(look, lambda seen: seen == expected, f"skipped: {expected}", 30)
+    await until(look, lambda seen: seen == expected, f"skipped: {expected}")
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fake_naming import EDIT_LIFETIME, UNHEALTHY_AFTER
 from tests.support.nacos.migration_cli import Cli
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import Entry, ServiceKey
 from rollbook_common.nacos.messages import GrpcInstance
@@ -37,7 +38,7 @@ class Scene:
         nacos = self.nacos
         return await self.sides.bridge(f"--remote={nacos.address}", f"--namespaces=public={nacos.namespace}")
 
-    async def wait_in_nacos(self, *expected, seconds=20):
+    async def wait_in_nacos(self, *expected, seconds=TIMEOUT):
         """Wait until callers receive these ports, each with its origin and health."""
 
         async def read():
@@ -50,7 +51,7 @@ class Scene:
         async def read():
             return self.east.follow(ORDERS).view.instances
 
-        await until(read, is_expected, "Rollbook lists the expected instances", 20)
+        await until(read, is_expected, "Rollbook lists the expected instances")
         return await read()
 
     async def register_over_http(self, port):
@@ -68,7 +69,7 @@ class Scene:
         async def read():
             return self.fake.edit_timers.get((self.service, IP, port, "DEFAULT"), 0)
 
-        await until(read, lambda started_at: started_at > after, "the edit's timer is running", 20)
+        await until(read, lambda started_at: started_at > after, "the edit's timer is running")
         return None
 
     async def pass_time(self, seconds):
@@ -136,7 +137,7 @@ async def test_the_edits_of_copies_expire_after_the_bridge_is_killed(scene):
     await scene.pass_time(EDIT_LIFETIME + 10)
     for port in 1, 2:
         await scene.register_over_http(port)
-    await scene.wait_in_nacos((1, "", True), (2, "", True), (4, "", True), seconds=10)
+    await scene.wait_in_nacos((1, "", True), (2, "", True), (4, "", True))
 
 
 @pytest.mark.thorough
@@ -175,7 +176,7 @@ async def test_a_killed_client_that_restarts_in_rollbook_stays_available_in_naco
     async def read_weights():
         return sorted(i.weight for i in await scene.nacos.instances(scene.service))
 
-    await until(read_weights, lambda seen: seen == [1, 2], "the copy is updated", 20)
+    await until(read_weights, lambda seen: seen == [1, 2], "the copy is updated")
     if scene.fake:
         assert scene.fake.requests["BatchInstanceRequest"] == 2  # the copy was never withdrawn
 

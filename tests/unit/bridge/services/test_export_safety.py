@@ -11,6 +11,7 @@ from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.driver import NacosError
 from tests.support.nacos.fake_naming import MAX_MESSAGE_BYTES
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from rollbook import Entry, ServiceKey
 from rollbook.model import Instance
@@ -31,7 +32,7 @@ def host(port, **fields):
     return GrpcInstance(ip="127.0.0.1", port=port, **fields)
 
 
-async def wait_for(read, expected, seconds=60):
+async def wait_for(read, expected, seconds=TIMEOUT):
     async def look():
         value = read()
         return await value if asyncio.iscoroutine(value) else value
@@ -143,7 +144,7 @@ async def test_growing_services_move_to_other_connections_without_a_gap(sides, f
     await wait_for(
         lambda: all("text" in h["metadata"] for k in keys for h in fake_nacos.list_hosts(k)),
         True,
-        seconds=180,
+        seconds=LONG_TIMEOUT,
     )
     await wait_for(count_publishers, len(keys))
     assert all(listed == set(ports) for listed, _ in seen)

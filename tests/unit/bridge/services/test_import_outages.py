@@ -39,14 +39,14 @@ async def wait_in_rollbook(client, *expected):
     async def read():
         return describe(client.follow(ORDERS).view.instances)
 
-    await until(read, lambda seen: seen == sorted(expected), expected, 30)
+    await until(read, lambda seen: seen == sorted(expected), expected)
 
 
 async def wait_in_nacos(nacos, *expected):
     async def read():
         return describe(await nacos.instances(nacos.service()))
 
-    await until(read, lambda seen: seen == sorted(expected), expected, 30)
+    await until(read, lambda seen: seen == sorted(expected), expected)
 
 
 def start_bridge(sides, nacos, *flags):

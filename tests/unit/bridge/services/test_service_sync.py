@@ -12,6 +12,7 @@ import pytest
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fake_server import FakeNacos
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from rollbook import Entry, ServiceKey, events
 from rollbook_bridge.services.drain_acks import MAX_ACK_DELAY
@@ -38,14 +39,14 @@ def number(instance):
     return int(instance.ip.rpartition(".")[2])
 
 
-async def wait_for(read, expected, seconds=60):
+async def wait_for(read, expected, seconds=TIMEOUT):
     async def look():
         return read()
 
     await until(look, lambda seen: seen == expected, expected, seconds)
 
 
-async def wait_listed(side, expected, key=ORDERS, *, field="", seconds=60):
+async def wait_listed(side, expected, key=ORDERS, *, field="", seconds=TIMEOUT):
     """Wait until a client or a fake lists these instances, each with its origin or the value of a field."""
 
     def read():
@@ -193,7 +194,7 @@ async def test_copies_outlast_a_restart_of_their_side_but_not_a_long_outage(side
     await wait_listed(target, {1: origin, 2: origin, 3: origin})
     source.put(entry(1))
     assert not disruptions
-    await wait_listed(target, {1: origin, 3: origin}, seconds=90)
+    await wait_listed(target, {1: origin, 3: origin}, seconds=LONG_TIMEOUT)
 
     await sides.bridge("--keep-for=3s")
     await bridge.end()
@@ -278,7 +279,7 @@ async def test_nothing_is_published_until_the_registry_has_settled(local_only, n
     bridge = await local_only.bridge(f"--remote={nacos.address}", ready=False)
     await bridge.wait_for_metric("rollbook_bridge_connected", 1, link="registry")
     await wait_for(lambda: nacos.requests["/v1/ns/catalog/services"] > 5, True)
-    await wait_listed(east, {1: ""}, seconds=5)
+    await wait_listed(east, {1: ""})
     assert not nacos.requests["BatchInstanceRequest"]
     assert (await bridge.get("/readyz"))[0] == 503
     assert not bridge.find_log_events("link_down")

@@ -14,7 +14,7 @@ from click import unstyle
 from click.testing import CliRunner
 from tests.support.configs.config_center import ALICE, KEY
 from tests.support.platforms.markers import requires_proc
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key
@@ -431,7 +431,7 @@ async def test_interrupt_at_the_prompt_aborts_and_saves_the_edits(registry, edit
         state = Path(f"/proc/{process.pid}/stat")
         await until(lambda: state.read_text().rpartition(")")[2].split()[0] == "S")
         process.send_signal(signal.SIGINT)
-        assert await asyncio.wait_for(process.wait(), 10) == 1
+        assert await asyncio.wait_for(process.wait(), TIMEOUT) == 1
     finally:
         if process.returncode is None:
             process.kill()

@@ -17,7 +17,6 @@ from click.testing import CliRunner
 from tests.support.nacos.grpc_client import RawGrpcClient
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
 from tests.support.sidecar.config_delivery import running_application, running_sidecar, wait_for_states
 from tests.support.sidecar.rollout_fleet import (
     APP,
@@ -31,6 +30,7 @@ from tests.support.sidecar.rollout_fleet import (
     count_clients,
     running_fleet,
 )
+from tests.support.timeouts import until
 
 from rollbook import Client
 from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, SOURCE_HEADER, STAGED_FIX, STAGED_HEADER
@@ -206,7 +206,7 @@ async def test_an_interrupted_rollout_stays_at_its_step_and_can_be_resumed(fleet
         # A test run in the background would pass on that it ignores these signals.
         preexec_fn=lambda: [signal.signal(n, signal.SIG_DFL) for n in (signal.SIGINT, signal.SIGHUP)],
     )
-    await until(lambda: len(fleet.list_reached()) == 2, timeout=60)
+    await until(lambda: len(fleet.list_reached()) == 2)
     process.send_signal(number)
     stdout, stderr = await process.communicate()
     if number != signal.SIGKILL:

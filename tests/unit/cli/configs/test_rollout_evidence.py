@@ -13,7 +13,6 @@ from tests.support.nacos.grpc_client import RawGrpcClient
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
 from tests.support.sidecar.config_delivery import running_application, running_sidecar
 from tests.support.sidecar.rollout_fleet import (
     APP,
@@ -27,6 +26,7 @@ from tests.support.sidecar.rollout_fleet import (
     count_clients,
     running_fleet,
 )
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import Client, protocol
 from rollbook_bridge.app import BridgeApp
@@ -115,7 +115,7 @@ async def test_real_sidecars_on_one_host_are_selected_and_checked_separately(fle
                 configs_dir=tmp_path / str(n),
             )
             await stack.enter_async_context(Sidecar(settings).running())
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while [(c["health"], c["md5"], c["state"]) for c in await list_clients(fleet)] != [
                 ("healthy", OLD_MD5, "delivered")
             ] * 3:

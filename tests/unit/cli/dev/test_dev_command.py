@@ -13,6 +13,7 @@ import aiohttp
 import pytest
 from click.testing import CliRunner
 from tests.support.network.ports import free_port, is_free
+from tests.support.timeouts import LONG_TIMEOUT
 
 from rollbook_cli.commands import main
 from rollbook_cli.dev import command as dev
@@ -36,7 +37,7 @@ async def rollbook_dev(tmp_path, *arguments):
         env={**os.environ, "TMPDIR": str(temporary)},
     )  # fmt: skip
     try:
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(LONG_TIMEOUT):
             yield process
             while any(temporary.iterdir()):
                 await asyncio.sleep(0.05)

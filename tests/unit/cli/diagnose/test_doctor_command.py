@@ -17,6 +17,7 @@ from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import __version__
 from rollbook.net.websocket import WebSocketError
@@ -48,7 +49,7 @@ async def test_healthy_registry_passes_all_checks(start):
         "--grpc-port",
         str(registry.server.settings.grpc_port),
     )
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while not registry.server.grpc_port:
             await asyncio.sleep(0.05)
     status, found = await doctor("--at", registry.url, "--register", *ports)

@@ -12,8 +12,9 @@ import pytest
 import structlog.testing
 from click.testing import CliRunner
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import until
 
 from rollbook_cli.commands import main
 from rollbook_cli.connection.api_client import ApiClient

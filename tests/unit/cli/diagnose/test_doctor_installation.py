@@ -14,6 +14,7 @@ from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 from tests.support.registry.replicas import replicas
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
 from rollbook_cli.commands import main
@@ -111,7 +112,7 @@ async def test_each_gap_is_reported_on_its_own(check_production, changes, gaps):
 async def test_a_missing_replica_is_reported(tmp_path):
     async with replicas(tmp_path) as cluster:
         first, _, last = await cluster.ready()
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while (await doctor(first))[1]["replicas"] != "ok":
                 pass
             await last.server.__aexit__()
@@ -134,7 +135,7 @@ async def test_a_notification_that_another_replica_dropped_is_reported(tmp_path)
     files = {"notify_url_file": tmp_path / "url", "notify_secret_file": tmp_path / "key"}
     async with replicas(tmp_path, **files) as cluster:
         first, _, last = await cluster.ready()
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while "notifications" in (await doctor(first))[1]:
                 pass
             last.server.notifier.failure = "HTTP 404"

@@ -11,7 +11,7 @@ import time
 import msgspec
 import pytest
 from click.testing import CliRunner
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model import Entry, EntryRef
 from rollbook.model.records import NACOS_OVERRIDE_REASON, Override

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.programs.terminal import TerminalProcess
 from tests.support.registry.catalog import an_entry
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.model import ServiceCount
 from rollbook_cli.commands import main
@@ -46,7 +47,7 @@ async def test_top_shows_changes_and_responds_to_keys(registry):
         terminal.resize(40, 8)
         await terminal.until(lambda screen: len(screen) == 8 and max(map(len, screen)) <= 40)
         terminal.type("q")
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             assert await terminal.process.wait() == 0
         assert terminal.output.endswith("\x1b[?1049l"), "the original screen must be restored"
 

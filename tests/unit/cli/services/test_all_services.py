@@ -10,7 +10,7 @@ import time
 import msgspec
 import pytest
 from tests.support.console.html_client import visitor
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model import Entry
 from rollbook.model.records import NACOS_OVERRIDE_REASON

@@ -11,6 +11,7 @@ import pytest
 import yaml
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from rollbook_cli.services.get import Listing, _print_changes
 from rollbook_registry.api.http.services.outages import OutagesApi
@@ -110,7 +111,7 @@ async def test_down_service_is_shown_until_it_is_dismissed(cli, start, monkeypat
     registry = await start(heartbeat_interval=0.1, unhealthy_after=0.3, remove_after=0.6)
     monkeypatch.setenv("ROLLBOOK_AT", registry.url)
     await registry.request("POST", "/services/users/instances", json={"ip": "10.0.0.1", "port": 1})
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         while '"expired"' not in await registry.text("/outages"):
             await asyncio.sleep(0.05)
     assert cells(await cli("get"))[1] == ["users", "0", "0", "down"]
@@ -145,7 +146,7 @@ async def watching(*arguments):
         return (await process.stdout.readline()).decode().split()
 
     try:
-        async with asyncio.timeout(90):
+        async with asyncio.timeout(LONG_TIMEOUT):
             yield read
     finally:
         process.terminate()

@@ -10,7 +10,7 @@ import pytest
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.model.records import Check
 from rollbook_cli.processes.children import ProcessGuard
@@ -55,7 +55,7 @@ async def start_command():
 
 
 async def finish(process):
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         output, errors = await process.communicate()
     return process.returncode, output.decode(), errors.decode()
 
@@ -67,7 +67,7 @@ async def test_instance_is_deregistered_before_the_command_is_terminated(registr
         "register", "orders", "--port", str(port), "-m", "version=2", "--at", registry.url,
         "--", sys.executable, "-c", APPLICATION, str(port), registry.url,
     )  # fmt: skip
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(TIMEOUT):
         for line in (f"orders is registered as 127.0.0.1:{port}\n", "orders is healthy\n"):
             assert (await process.stderr.readline()).decode() == line
     assert (await finish(await start_command("wait", "orders", "--at", registry.url)))[0] == 0
@@ -111,11 +111,11 @@ async def test_a_rejection_after_the_command_has_started_is_reported_and_retried
             client, entry, Check(type="none"), guard, ["sleep", "300"]
         )
         running = asyncio.create_task(instance.run())
-        await until(lambda: "Registration of orders was rejected" in capsys.readouterr().err, timeout=60)
+        await until(lambda: "Registration of orders was rejected" in capsys.readouterr().err)
         await registry.request("PUT", "/namespaces/full", json={"max_instances": 1})
-        await until(lambda: "orders is registered" in capsys.readouterr().err, timeout=60)
+        await until(lambda: "orders is registered" in capsys.readouterr().err)
         assert len((await registry.request("GET", "/services/orders?namespace=full"))[1]["instances"]) == 1
-        await until(lambda: instance._application, timeout=60)
+        await until(lambda: instance._application)
         instance.kill()
         await running
 
@@ -139,7 +139,7 @@ async def test_connection_errors_name_the_cause_and_the_next_step(start, start_c
         (f"https://127.0.0.1:{secure.server.http_port}", "--registry-ca FILE"),
     ):
         process = await start_command("register", "orders", "--port", "1", "--at", url)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             line = (await process.stderr.readline()).decode()
         assert line.startswith(f"cannot reach {url}: ")
         assert expected in line

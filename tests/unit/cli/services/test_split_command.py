@@ -11,7 +11,7 @@ import pytest
 import yaml
 from tests.support.console.html_client import visitor
 from tests.support.kubernetes.crd_validation import admit_spec
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook.model.records import RESOURCE_METADATA_KEY

@@ -11,7 +11,8 @@ from tests.support.console.html_client import visitor
 from tests.support.nacos.grpc_client import connected
 from tests.support.network.ports import free_port
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.errors import Problem

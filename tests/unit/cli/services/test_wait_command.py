@@ -8,6 +8,7 @@ import sys
 import pytest
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.model import ServiceList
 from rollbook_cli.connection.api_client import UnreachableError
@@ -25,7 +26,7 @@ async def start_waiting(*arguments):
 
 async def finish(process):
     try:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             output, _ = await process.communicate()
     finally:
         if process.returncode is None:

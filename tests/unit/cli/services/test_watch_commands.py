@@ -9,6 +9,7 @@ import sys
 
 import pytest
 from tests.support.registry.catalog import an_entry
+from tests.support.timeouts import TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +30,7 @@ async def running(registry, *arguments):
     )  # fmt: skip
 
     async def read():
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             return json.loads(await process.stdout.readline())
 
     try:

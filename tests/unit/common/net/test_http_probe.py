@@ -10,6 +10,7 @@ import sys
 import tracemalloc
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.model import Entry
 from rollbook.model.records import Check
@@ -23,7 +24,6 @@ from rollbook_sidecar.lifecycle import health_checks
 from rollbook_sidecar.settings import SidecarSettings
 
 HOST = "127.0.0.1"
-TIMEOUT = 20.0
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"

@@ -22,6 +22,7 @@ from tests.support.network.ports import free_port
 from tests.support.programs.doc_examples import ROOT
 from tests.support.programs.processes import LoggedProcess
 from tests.support.storage.encryption_keys import NEW
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_bridge.cli import main as bridge
 from rollbook_bridge.settings import BridgeSettings
@@ -267,9 +268,9 @@ async def test_a_program_starts_if_and_only_if_the_check_passes(case, name, file
     script = Path(sys.executable).with_name(f"rollbook-{case.program}")
     async with LoggedProcess(str(script), *make_arguments(case, name, files)) as process:
         if is_valid:
-            await process.wait_for_log_event(PROGRAMS[case.program].started, 60)
+            await process.wait_for_log_event(PROGRAMS[case.program].started)
         else:
-            assert await asyncio.wait_for(process.process.wait(), 60) != 0
+            assert await asyncio.wait_for(process.process.wait(), TIMEOUT) != 0
     if not is_valid:
         assert case.flag in str(process.log)
         assert SECRET not in str(process.log)

@@ -9,7 +9,7 @@ import gc
 import tracemalloc
 
 import pytest
-from tests.support.kubernetes.fake_api_server import until
+from tests.support.timeouts import until
 
 from rollbook import events
 from rollbook.errors import Problem

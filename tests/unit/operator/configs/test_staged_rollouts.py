@@ -12,9 +12,10 @@ import msgspec
 import pytest
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
 from tests.support.sidecar.config_delivery import running_application, running_sidecar
 from tests.support.sidecar.rollout_fleet import APP, NEW, NEW_MD5, OLD, OLD_MD5, Fleet, Pod, running_fleet
+from tests.support.timeouts import until
 
 from rollbook import Client, events, protocol
 from rollbook.errors import Problem
@@ -110,7 +111,7 @@ class Operator:
         return result.output
 
     async def shows(self, text):
-        await until(lambda: any(text in event for event in self.events), timeout=20)
+        await until(lambda: any(text in event for event in self.events))
 
     async def reconcile(self):
         """Wait until the operator has compared everything twice."""

@@ -5,6 +5,7 @@ import contextlib
 from types import SimpleNamespace
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import events
 from rollbook_common.kubernetes.kubernetes_api import KubeError
@@ -83,7 +84,7 @@ async def run(monkeypatch):
             )
         task = asyncio.create_task(controller.reconcile_resources())
         try:
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT):
                 yield kube.written, seen, controller
         finally:
             task.cancel()

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 from aiohttp.test_utils import TestServer
-from tests.support.kubernetes.fake_api_server import make_pod, until
+from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.fake_endpoint_slices import (
     MANAGED_BY,
     SERVICES,
@@ -23,6 +23,7 @@ from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import starter
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook_operator import retry
@@ -501,7 +502,7 @@ async def test_an_external_instance_does_not_make_drains_wait_for_proxies(scene,
     async with scene.running_registry(), scene.running_operator():
         await until(lambda: carts in scene.registry.core.subscriptions._topics)
         await scene.register("10.0.0.9", service="carts")
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(TIMEOUT):
             assert await scene.provider.barrier(carts, timeout=60)
 
 
@@ -509,7 +510,7 @@ async def test_only_drains_of_exposed_services_wait_for_proxies(scene, operator,
     monkeypatch.setattr(subscriptions, "PROXY_DELAY", 600)
     await scene.provider.subscribe("carts")
     await scene.register("10.0.0.9", service="carts")
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         assert await scene.provider.barrier(an_entry(service="carts").service_key, timeout=60)
     await scene.register("10.0.0.2")
     await scene.expect("10.0.0.1", "10.0.0.2")  # the proxy delay does not hold up slice updates

@@ -4,7 +4,7 @@ import asyncio
 import types
 
 import pytest
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook_common.api.nacos_clients import InterruptedStart, NacosClientReport
 from rollbook_common.kubernetes.pod_report_format import InstancesState

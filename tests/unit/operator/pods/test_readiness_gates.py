@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
 from rollbook_operator import retry
@@ -37,7 +38,7 @@ async def patch_pods(monkeypatch):
         for name in names:
             gates.mark_registered(namespace="shop", name=name, uid=f"uid-{name}")
         task = asyncio.create_task(gates.patch_queued_pods())
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             await kube.done.wait()
         task.cancel()
 

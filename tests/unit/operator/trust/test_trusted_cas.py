@@ -10,8 +10,9 @@ import types
 
 import pytest
 from structlog.testing import capture_logs
-from tests.support.kubernetes.fake_api_server import make_pod, until
+from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.network.certificates import Authority
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.kubernetes_api import KubeError
@@ -89,7 +90,7 @@ class Release:
         return self.server.pods["shop", name]["metadata"]["annotations"].get(BUNDLE_ANNOTATION)
 
     async def wait_for(self, *authorities, name="caller"):
-        await until(lambda: self.delivered(name) == "".join(each.pem for each in authorities), 20)
+        await until(lambda: self.delivered(name) == "".join(each.pem for each in authorities))
 
     async def assert_stays(self, *authorities):
         await self.wait_for(*authorities)

@@ -20,7 +20,7 @@ from tests.support.nacos.grpc_client import an_instance, connected
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import LoggedProcess
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import until
+from tests.support.timeouts import LONG_TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model import Entry
@@ -402,7 +402,7 @@ async def test_the_log_level_does_not_hide_audit_events(tmp_path):
     command = Path(sys.executable).with_name("rollbook-registry")
     flags = f"--auth none --log-level error --nacos-grpc false --session-port 0 --http-port {port}".split()
     async with LoggedProcess(command, *flags, "--data-dir", tmp_path) as registry, ClientSession() as http:
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(LONG_TIMEOUT):
             while not registry.find_log_events("audit"):
                 with contextlib.suppress(ClientConnectionError):
                     (await http.put(f"http://127.0.0.1:{port}/namespaces/shop", json={})).close()

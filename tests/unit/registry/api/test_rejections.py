@@ -24,7 +24,7 @@ from tests.support.network.certificates import Authority
 from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.errors import Problem, bad_value
@@ -255,7 +255,7 @@ async def test_every_replica_reports_the_rejections_of_all_replicas(tmp_path):
         first, second, third = await cluster.ready()
         for replica in (second, third, third):
             await replica.exchange("GET", READ_CONFIG)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(TIMEOUT):
             while (report := (await first.request("GET", "/rejections"))[1])["missing_replicas"]:
                 await asyncio.sleep(0.05)
         assert [(r["setting"], r["count"]) for r in report["rejections"]] == [("--configs", 3)]

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from tests.support.programs.inspected_process import InspectedProcess
+from tests.support.timeouts import LONG_TIMEOUT
 
 LIBRARIES_LOADED_ON_DEMAND = (
     "cryptography",
@@ -118,5 +119,5 @@ print("cryptography" in sys.modules)
 def test_a_running_registry_imports_cryptography_only_if_it_has_a_keys_file(tmp_path, has_keys):
     (tmp_path / "keys").write_bytes(base64.b64encode(bytes(range(32))))
     command = [sys.executable, "-c", PUBLISH_AND_READ, *(["keys"] if has_keys else [])]
-    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120)
+    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=LONG_TIMEOUT)
     assert output.splitlines()[-1] == str(has_keys)

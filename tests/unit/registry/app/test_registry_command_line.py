@@ -16,7 +16,7 @@ from tests.support.network.ports import free_port
 from tests.support.platforms.markers import requires_loopback_range
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook_cli.commands import main
@@ -482,7 +482,7 @@ async def test_diff_waits_for_a_registry_that_has_just_started(start, kubernetes
     _, command = kubernetes
     registry = await start(remove_after=600.0)
     output = asyncio.create_task(output_of(registry, *command))
-    await until(lambda: registry.server.long_polls.count, 30)
+    await until(lambda: registry.server.long_polls.count)
     registry.core.complete_initial_sync()
     notice, warning, verdict = (await output).splitlines()
     assert warning.startswith("Warning: no Kubernetes operator is connected")

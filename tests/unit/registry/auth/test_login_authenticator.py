@@ -14,6 +14,7 @@ import structlog
 from tests.support.nacos.http_client import Nacos
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.logins import start_with_users
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.model.identifiers import make_service_key
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
@@ -134,7 +135,7 @@ async def test_sidecar_logs_in_with_a_file(registry, login):
         "--port", registry.server.http_port, "--ip", "127.0.0.1", "--lookup-port", 0, "--hooks-port", 0,
     )  # fmt: skip
     try:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             await registered.wait()
     finally:
         process.kill()

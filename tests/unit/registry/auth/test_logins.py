@@ -14,6 +14,7 @@ import pytest
 from structlog.testing import capture_logs
 from tests.support.registry.logins import CHEAP, HERE, SECRET, LoginHarness
 from tests.support.registry.servers import starter
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
 from rollbook_registry.auth import user_management
@@ -192,7 +193,7 @@ class BlockingHasher:
 
     def matches(self, password, known):
         self._loop.call_soon_threadsafe(self._begin)
-        self._released.wait(30)
+        self._released.wait(TIMEOUT)
         return False
 
     def _begin(self):

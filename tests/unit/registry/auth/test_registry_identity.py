@@ -6,7 +6,7 @@ import aiohttp
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
@@ -191,7 +191,7 @@ async def test_token_expiry_closes_the_session_but_keeps_the_lease(registry, key
     speaker = await registry.open_raw_session(token=key.token(uid="u", expires=2.0))
     await speaker.attach("a")
     await speaker.register(an_entry(owner="u"))
-    message = await speaker.ws.receive(timeout=10)
+    message = await speaker.ws.receive(timeout=TIMEOUT)
     assert (message.type, message.data, message.extra) == (aiohttp.WSMsgType.CLOSE, 4001, "token expired")
     await until(lambda: registry.catalog.get_lease("a").holder is None)
     assert registry.catalog.get_service(ORDERS).healthy == 1
@@ -202,5 +202,5 @@ async def test_token_expiry_closes_the_session_but_keeps_the_lease(registry, key
 async def test_token_expiry_closes_an_idle_session(registry, key):
     # Token verification tolerates ten seconds of clock skew, but the session closes without that leeway.
     speaker = await registry.open_raw_session(token=key.token(uid="u", expires=1.0))
-    message = await speaker.ws.receive(timeout=10)
+    message = await speaker.ws.receive(timeout=TIMEOUT)
     assert (message.data, message.extra) == (4001, "token expired")

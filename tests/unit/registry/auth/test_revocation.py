@@ -17,7 +17,7 @@ import pytest
 from tests.support.console.html_client import visitor
 from tests.support.nacos.grpc_client import an_instance, connected
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.client import Client
@@ -155,7 +155,7 @@ async def test_a_revocation_ends_every_kind_of_connection(registry, stack, kind)
 
     await revoke(registry, kind, token)
 
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         assert (await ann.session.ws.receive()).data == (4001 if expires else 4005)
         assert await ann.grpc.over() == grpc.StatusCode.UNAVAILABLE
         await ann.events.read()
@@ -183,7 +183,7 @@ async def test_changes_to_other_users_and_a_promotion_end_no_connections(registr
     await server.logins.users.update_user("ann", by=ROOT, admin=True)
     await server.logins.end_session("ann", server.logins.make_session_id())
     await server.logins.users.update_user("root", by=ROOT, password="another horse")
-    assert (await root.ws.receive(timeout=10)).data == 4005
+    assert (await root.ws.receive(timeout=TIMEOUT)).data == 4005
     await ann.session.ask(protocol.Ping(n=1), protocol.Pong)
     assert (await ann.grpc.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
     assert server.long_polls.count == 4
@@ -200,10 +200,10 @@ async def test_a_session_with_a_password_survives_a_new_key_but_not_a_change_to_
     ):
         bearer = await registry.open_raw_session(token=await issue_token(registry, "root"))
         await revoke(registry, "key", "")
-        assert (await bearer.ws.receive(timeout=10)).data == 4005
+        assert (await bearer.ws.receive(timeout=TIMEOUT)).data == 4005
         assert len(registry.server.sessions) == 1
         await revoke(registry, kind, "")
-        assert (await session.receive(timeout=10)).data == 4005
+        assert (await session.receive(timeout=TIMEOUT)).data == 4005
 
 
 async def test_logging_out_ends_the_live_updates_of_that_browser(registry):
@@ -212,7 +212,7 @@ async def test_logging_out_ends_the_live_updates_of_that_browser(registry):
         async with browser.http.get(f"{registry.url}/console/live") as events:
             await browser.open("/console/account")
             await browser.submit("/console/logout")
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(TIMEOUT):
                 assert (await events.read()).endswith(b"event: change\ndata:\n\n")
 
 
@@ -270,7 +270,7 @@ async def test_a_client_that_renews_its_token_keeps_its_instance_and_its_subscri
     ):
         subscription = client.follow(ORDERS)
         tokens.append(await issue_token(registry, "ann"))
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(TIMEOUT):
             await client.wait_disconnected()
         assert registry.catalog.get_service(ORDERS).healthy == 1
         add_instance(registry, 81)
@@ -309,7 +309,7 @@ async def test_losing_write_access_ends_registrations_until_it_is_granted_again(
         await ask_grpc(leaver, token, "InstanceRequest", type="deregisterInstance", instance=leaving)
         assert not ports()
         await grant("write")
-        await until(lambda: ports() == {80, 8080}, timeout=30)
+        await until(lambda: ports() == {80, 8080})
 
 
 async def test_losing_read_access_ends_the_live_updates_of_a_configuration(registry, stack):
@@ -318,7 +318,7 @@ async def test_losing_read_access_ends_the_live_updates_of_a_configuration(regis
     ann = await Connections(registry, stack, await issue_token(registry, "ann")).open()
     await until(lambda: registry.server.long_polls.count == 4)
     await registry.server.roles.update_role("team", lambda _: RoleRecord(), by=ROOT)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         await ann.events.read()
         assert (await ann.config_poll).status == 403
 

@@ -18,7 +18,7 @@ from tests.support.console.html_client import visitor
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.nacos.grpc_client import an_instance, connected, ports
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -420,7 +420,7 @@ async def test_a_session_loses_its_instances_with_its_write_access(harness):
     instances = harness.registry.catalog.get_service(ORDERS).instances
     assert len(instances) == 3
     await harness.put_role("orders-writer")
-    assert (await session.ws.receive(timeout=10)).data == 4005
+    assert (await session.ws.receive(timeout=TIMEOUT)).data == 4005
     assert len(instances) == 2
 
 

@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.kubernetes.rollbook_processes import PodApplication, Sidecar
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.auth.api_server_client import ApiServerClient
@@ -35,11 +35,11 @@ async def test_a_rotated_token_is_accepted_while_the_api_server_is_down(start, t
                 registry.address, http, TOKEN_FILE=str(token_file), SERVICE="orders", OWNER="u",
                 IP="127.0.0.1", PORTS=str(application.port),
             ):  # fmt: skip
-                await until(count_healthy, timeout=60)
+                await until(count_healthy)
                 first = {watch.identity.expires for watch in watches}
                 token_file.write_text(key.token() + "\n")
                 await api_server.server.close()
-                async with asyncio.timeout(60):
+                async with asyncio.timeout(TIMEOUT):
                     while not {watch.identity.expires for watch in watches} - first:
                         assert count_healthy() == 1
                         await asyncio.sleep(0.05)

@@ -16,10 +16,10 @@ import structlog.testing
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import LoggedProcess
-from tests.support.registry.servers import until
 from tests.support.storage.backup_sites import BackupSite, publish, run_doctor
 from tests.support.storage.encryption_keys import NEW, NEW_ID, OLD, OLD_ID, write_keys
 from tests.support.storage.record_exports import parse_export
+from tests.support.timeouts import LONG_TIMEOUT, until
 
 from rollbook_cli.diagnose.doctor.registry.backups import GRACE_PERIOD, check_backups
 from rollbook_common.api.installation import BackupStatus
@@ -28,7 +28,6 @@ from rollbook_registry.backups.files import find_backup_evidence, list_backups, 
 
 pytestmark = pytest.mark.slow
 
-WAIT = 120
 SIGNING_KEY = "key/nacos-token"
 
 
@@ -90,7 +89,7 @@ async def test_a_backup_with_a_wrong_date_is_still_ordered_by_its_number(tmp_pat
     await site.back_up()
     list_backups(site.backups)[0].path.rename(site.backups / name_backup(1, created_at=4e9, key_id="none"))
     async with site.registry(backup_dir=site.backups, backup_keep=1):
-        await until(lambda: numbers(site) == [2], WAIT)
+        await until(lambda: numbers(site) == [2], LONG_TIMEOUT)
 
 
 @pytest.mark.parametrize("republished", ["", "abc"], ids=["empty", "republished by the operator"])
@@ -155,7 +154,7 @@ async def test_a_truncated_backup_does_not_count_and_is_replaced(tmp_path):
     await site.back_up()
     os.truncate(list_backups(site.backups)[0].path, 300)
     async with site.registry(backup_dir=site.backups):
-        await until(lambda: numbers(site) == [1, 2], WAIT)
+        await until(lambda: numbers(site) == [1, 2], LONG_TIMEOUT)
 
 
 async def test_a_compressed_backup_is_not_skipped_silently(tmp_path):
@@ -265,10 +264,12 @@ async def test_the_schedule_rotates_encrypted_backups_and_reports_them(site, tmp
     site.settings |= {"encryption_keys_file": write_keys(tmp_path, OLD), "etcd_prefix": "/rollbook/"}
     await fill(site)
     async with site.registry(backup_dir=site.backups, backup_interval=1.0, backup_keep=2) as registry:
-        await until(lambda: count_events(logged, "backup_created") >= 3, WAIT)
+        await until(lambda: count_events(logged, "backup_created") >= 3, LONG_TIMEOUT)
         assert (await run_doctor(registry))[1]["backups"][0] == "ok"
         metrics = await registry.text("/metrics")
-    assert time.time() - float(re.search(r"\nrollbook_backup_last_success\w+ (\S+)", metrics)[1]) < WAIT
+    assert (
+        time.time() - float(re.search(r"\nrollbook_backup_last_success\w+ (\S+)", metrics)[1]) < LONG_TIMEOUT
+    )
     assert "\nrollbook_backup_interval_seconds 1.0" in metrics
     assert min(numbers(site)) > 1
     for backup in list_backups(site.backups):
@@ -293,12 +294,12 @@ async def test_a_failing_schedule_keeps_the_backups_and_recovers_after_a_restore
     await site.back_up()
     await empty(site)
     async with site.registry(backup_dir=site.backups, backup_interval=1.0, backup_keep=1) as registry:
-        await until(lambda: count_events(logged, "backup_failed") >= 2, WAIT)
+        await until(lambda: count_events(logged, "backup_failed") >= 2, LONG_TIMEOUT)
         level, detail = (await run_doctor(registry))[1]["backups"]
         assert (level, "lost its data" in detail, "secret-name" in detail) == ("warning", True, False)
         assert numbers(site) == [1]
         await site.run("import", "--replace", "--input", site.backups)
-        await until(lambda: count_events(logged, "backup_created"), WAIT)
+        await until(lambda: count_events(logged, "backup_created"), LONG_TIMEOUT)
         assert (await run_doctor(registry))[1]["backups"][0] == "ok"
 
 

@@ -6,7 +6,7 @@ import pytest
 from tests.support.configs.config_center import ALICE, KEY, open_config_center
 from tests.support.programs.retained_memory import measure_retained_mib
 from tests.support.registry.catalog import result_or_error_code
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey, make_config_key

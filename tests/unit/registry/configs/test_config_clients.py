@@ -11,7 +11,7 @@ from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key

@@ -7,8 +7,8 @@ import time
 
 import pytest
 from tests.support.configs.config_center import ALICE, KEY, RecordingListener, open_replica
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
@@ -77,7 +77,7 @@ async def test_a_reload_never_mixes_revisions_or_holds_both(etcd, tmp_path, monk
         for key, listener in listeners.items():
             center.subscriptions.subscribe(listener, key, compute_md5(old[key]) if key in old else "")
         restore(emulated, history)
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while (visible := read_contents(catalog).items()) != revisions[1]:
                 assert visible <= revisions[0]
                 assert catalog.stored_bytes <= size
@@ -128,7 +128,7 @@ async def test_compressed_content_is_applied_in_short_steps(etcd, tmp_path, is_c
         if is_compacted:
             emulated.compact()
         steps = []
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             while len(center.catalog) < 150:
                 started = time.thread_time()
                 await asyncio.sleep(0)

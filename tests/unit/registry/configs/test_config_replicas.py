@@ -9,6 +9,7 @@ import random
 import pytest
 from tests.support.configs.config_center import ALICE, KEY, RecordingListener, open_replica
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
@@ -37,7 +38,7 @@ async def replicas(etcd, tmp_path):
 
 
 async def until_current(center):
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while not await center.confirm_current():
             await asyncio.sleep(0.05)
 
@@ -175,7 +176,7 @@ async def test_outdated_client_receives_the_current_content_after_an_outage(etcd
     listener = RecordingListener()
     replicas[1].subscriptions.subscribe(listener, KEY, compute_md5(b"old"))
     emulated.faults.clear()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         while not listener.notified:
             await asyncio.sleep(0.01)
     assert listener.notified == [config]

@@ -8,7 +8,7 @@ import re
 
 import aiohttp
 import pytest
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5

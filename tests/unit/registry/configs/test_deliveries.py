@@ -10,8 +10,8 @@ import structlog.testing
 from click.testing import CliRunner
 from tests.support.configs.config_center import KEY
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
 from tests.support.sidecar.config_delivery import running_application, running_sidecar, wait_for_states
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook._session.core.state import SessionState

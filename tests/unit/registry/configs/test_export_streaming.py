@@ -14,6 +14,7 @@ import zipfile
 import aiohttp
 import pytest
 from tests.support.configs.config_center import ALICE
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.configs.archive import ArchiveWriter
@@ -99,7 +100,7 @@ async def test_an_export_that_fails_midway_does_not_look_complete(registry, monk
 async def test_an_export_over_http_1_0_ends_with_the_connection(registry):
     await publish(registry, range(2), CONTENT)
     async with (
-        asyncio.timeout(20),
+        asyncio.timeout(TIMEOUT),
         aiohttp.ClientSession(version=aiohttp.HttpVersion10) as http,
         http.get(registry.url + NACOS, headers={"Connection": "keep-alive"}) as response,
     ):
@@ -116,7 +117,7 @@ async def test_downloads_with_fast_clients_wait_instead_of_being_canceled(downlo
 
 
 async def wait_until_no_downloads():
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT):
         while zip_exports._DOWNLOADS:  # The end of a request has no event to await.
             await asyncio.sleep(0.01)
 

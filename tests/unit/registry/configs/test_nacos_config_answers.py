@@ -19,7 +19,7 @@ import aiohttp
 import pytest
 import yarl
 from tests.support.configs.zip_files import write_config_archive
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.configs.archive import ArchivedConfig

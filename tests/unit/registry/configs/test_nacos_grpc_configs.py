@@ -9,7 +9,7 @@ import random
 import pytest
 from tests.support.nacos.grpc_client import RawGrpcClient
 from tests.support.registry.logins import CHEAP
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_common.nacos.payload import Payload, encode_payload

@@ -13,7 +13,7 @@ import pytest
 import structlog
 from tests.support.configs.config_center import ALICE, open_config_center
 from tests.support.nacos.http_client import JAVA, Nacos
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5, make_config_key

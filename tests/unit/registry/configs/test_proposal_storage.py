@@ -18,8 +18,9 @@ from tests.support.configs.config_center import (
     open_replica,
 )
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import until
 from tests.unit.registry.storage.test_encryption_rollback import old
 
 from rollbook.errors import Problem

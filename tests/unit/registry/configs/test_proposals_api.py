@@ -13,7 +13,7 @@ import pytest
 import structlog.testing
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_common.nacos.payload import Payload, encode_payload

@@ -13,7 +13,7 @@ from tests.support.configs.config_center import ALICE, open_config_center
 from tests.support.console.html_client import visitor
 from tests.support.nacos.grpc_client import RawGrpcClient
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 from yarl import URL
 
 from rollbook.errors import Problem

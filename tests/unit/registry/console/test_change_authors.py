@@ -11,8 +11,8 @@ from tests.support.console.html_client import visitor
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import until
 
 from rollbook.model import Entry
 from rollbook_cli.commands import main

@@ -8,7 +8,7 @@ import pytest
 from tests.support.console.chromium import register
 from tests.support.console.config_reviews import APP, FLEET_SETTINGS, find_version, watching_clients
 from tests.support.console.html_client import visitor
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.errors import Problem

@@ -9,6 +9,7 @@ import aiohttp
 import msgspec
 import pytest
 from tests.support.console.html_client import visitor
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.configs.secret_masking import MASK
@@ -125,7 +126,7 @@ async def test_small_pages_do_not_wait_for_a_large_job(registry, ann):
     page, finished = "/console/configs/public/DEFAULT_GROUP/app.yaml", threading.Event()
     large_job = asyncio.create_task(run_in_worker(finished.wait))
     try:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             await ann.open(page)
             assert ann.status == 200
             await ann.open(f"{page}/edit")

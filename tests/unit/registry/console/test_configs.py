@@ -11,7 +11,7 @@ import pytest
 from tests.support.configs.zip_files import write_config_archive
 from tests.support.console.html_client import visitor
 from tests.support.registry.logins import start_with_users
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.errors import Problem

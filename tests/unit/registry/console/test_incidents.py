@@ -12,8 +12,8 @@ from tests.support.console.html_client import visitor
 from tests.support.console.incident import NAMES, ORDERS, SETTINGS, put, replay_incident, run_application
 from tests.support.registry.logins import SECRET
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import until
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.api.timeline import TimelineEntry

@@ -8,6 +8,7 @@ import time
 
 import pytest
 from tests.support.console.chromium import register
+from tests.support.timeouts import TIMEOUT
 
 ORDERS = "/console/live?namespace=public&group=DEFAULT_GROUP&service=orders"
 
@@ -20,7 +21,7 @@ async def open_event_stream(registry, path):
         assert response.headers["X-Accel-Buffering"] == "no"
         assert await response.content.readuntil(b"\n\n") == b"retry: 1000\n\n"
 
-        async def next_event(timeout=5.0):
+        async def next_event(timeout=TIMEOUT):
             async with asyncio.timeout(timeout):
                 return await response.content.readuntil(b"\n\n")
 
@@ -55,7 +56,7 @@ async def test_listeners_are_removed_when_the_last_page_closes(registry):
     before = {event: len(found) for event, found in listeners.items()}
     async with open_event_stream(registry, ORDERS):
         assert {event: len(found) for event, found in listeners.items()} != before
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(TIMEOUT):
         while {event: len(found) for event, found in listeners.items()} != before:
             await asyncio.sleep(0.01)
 

@@ -11,8 +11,8 @@ import pytest
 from tests.support.console.html_client import visitor
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.registry.logins import CHEAP
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerClient

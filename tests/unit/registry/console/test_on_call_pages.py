@@ -8,7 +8,7 @@ import pytest
 from tests.support.console.chromium import HTML, fill_with_pods, register
 from tests.support.console.shop_data import lose_service
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import __version__
 

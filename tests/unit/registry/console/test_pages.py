@@ -10,7 +10,7 @@ from tests.support.console.chromium import HTML, fill_with_pods, fill_with_sampl
 from tests.support.console.html_client import visitor
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.errors import Problem

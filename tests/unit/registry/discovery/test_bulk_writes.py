@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from tests.support.nacos.grpc_client import connected
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -49,7 +50,7 @@ def register_others(registry, count):
 def watch_lease_event(registry, reason):
     happened = asyncio.Event()
     registry.core.listeners[LeaseChanged].append(lambda e: e.reason.value == reason and happened.set())
-    return asyncio.wait_for(happened.wait(), 30)
+    return asyncio.wait_for(happened.wait(), TIMEOUT)
 
 
 async def test_accepted_registration_reserves_its_quota(start):

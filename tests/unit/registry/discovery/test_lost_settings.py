@@ -8,7 +8,8 @@ import json
 import pytest
 from click.testing import CliRunner
 from tests.support.registry.catalog import an_entry
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook_cli.commands import main

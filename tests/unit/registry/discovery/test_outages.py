@@ -15,7 +15,7 @@ from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry, key_of
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.model.records import PersistentInstance, ServiceSettings

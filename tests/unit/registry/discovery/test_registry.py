@@ -11,6 +11,7 @@ import structlog
 from structlog.testing import capture_logs
 from tests.support.programs.manual_clock import ManualClock
 from tests.support.registry.catalog import ORDERS, an_entry
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
@@ -121,7 +122,7 @@ async def test_deferred_commands_are_limited_by_instance_count(make_registry):
     while registry._deferred_commands:
         await asyncio.sleep(0)
     registry.defer_command(lambda c, now: done.set(), entries=10)
-    await asyncio.wait_for(done.wait(), 10)
+    await asyncio.wait_for(done.wait(), TIMEOUT)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
 
@@ -134,7 +135,7 @@ async def test_deferred_commands_run_in_order_and_continue_after_a_rejection(mak
     running = asyncio.create_task(registry.run_background_tasks())
     last = asyncio.Event()
     registry.defer_command(lambda c, now: (done.append(2), last.set()))
-    await asyncio.wait_for(last.wait(), 10)
+    await asyncio.wait_for(last.wait(), TIMEOUT)
     assert done == [1, 2]
     running.cancel()
     with contextlib.suppress(asyncio.CancelledError):

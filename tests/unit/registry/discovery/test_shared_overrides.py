@@ -9,8 +9,8 @@ import random
 import pytest
 from click.testing import CliRunner
 from tests.support.console.html_client import visitor
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import until
 
 from rollbook.model import Entry, EntryRef
 from rollbook.model.records import NACOS_OVERRIDE_REASON, Override

@@ -11,7 +11,7 @@ import socket
 import pytest
 from structlog.testing import capture_logs
 from tests.support.registry.catalog import ORDERS, an_entry, key_of
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings

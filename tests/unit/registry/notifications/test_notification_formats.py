@@ -16,7 +16,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook_registry.app import cli

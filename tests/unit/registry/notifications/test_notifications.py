@@ -20,7 +20,8 @@ from tests.support.nacos.grpc_client import connected
 from tests.support.network.ports import free_port
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook_registry.notifications import event_queue, sender

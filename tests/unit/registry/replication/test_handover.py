@@ -10,7 +10,7 @@ from tests.support.nacos.grpc_client import RawGrpcClient, connected
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.client import Client
 from rollbook_cli.diagnose.doctor.registry.installation import check_replicas
@@ -19,7 +19,6 @@ from rollbook_registry.replication.core import client_balance
 
 pytestmark = pytest.mark.slow
 
-WAIT = 60
 JAVA = "Nacos-Java-Client:v2.5.1"
 CLIENTS = 6
 
@@ -27,8 +26,8 @@ CLIENTS = 6
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch):
     monkeypatch.setattr(client_balance, "MAX_IN_FLIGHT", 2)
-    monkeypatch.setattr(client_balance, "HANDOVER_TIME", 100 * WAIT)
-    monkeypatch.setattr(client_balance, "STALL_TIME", 100 * WAIT)
+    monkeypatch.setattr(client_balance, "HANDOVER_TIME", 100 * TIMEOUT)
+    monkeypatch.setattr(client_balance, "STALL_TIME", 100 * TIMEOUT)
     monkeypatch.setattr(rebalancing, "CHECK_INTERVAL", 0.02)
 
 
@@ -38,7 +37,7 @@ async def two(tmp_path):
         started = [await cluster.start(n, nacos_grpc=True, grpc_port=free_port()) for n in range(2)]
         for replica, other in started, started[::-1]:
             peer = replica.replication.membership.peers[other.ordinal]
-            await until(lambda peer=peer: peer.load is not None and peer.load.accepts_clients, WAIT)
+            await until(lambda peer=peer: peer.load is not None and peer.load.accepts_clients, TIMEOUT)
         yield started
 
 
@@ -62,7 +61,7 @@ async def test_nacos_clients_are_served_until_it_is_their_turn_to_move(two, stac
     leaving, staying = two
     numbers = list(range(1, CLIENTS + 1))
     clients = [await connect_java_client(leaving, stack, port) for port in numbers]
-    await until(lambda: staying.ports() == numbers, WAIT)
+    await until(lambda: staying.ports() == numbers, TIMEOUT)
     stopping = asyncio.create_task(leaving.stop())
 
     for port, client in zip(numbers, clients, strict=True):
@@ -71,7 +70,7 @@ async def test_nacos_clients_are_served_until_it_is_their_turn_to_move(two, stac
         assert (await clients[-1].ask("ServiceQueryRequest", serviceName="orders"))[1]["success"]
         await client.close()
         if port < CLIENTS:
-            await until(lambda port=port: len(leaving.server.nacos_grpc) == CLIENTS - port, WAIT)
+            await until(lambda port=port: len(leaving.server.nacos_grpc) == CLIENTS - port, TIMEOUT)
         assert staying.ports() == numbers
         await connect_java_client(staying, stack, port)
     await stopping
@@ -91,14 +90,14 @@ async def test_sessions_keep_their_instances_and_do_not_come_back(two, stack):
     await leaving.stop()
     # The replica can only have stopped because the earlier clients had arrived.
     assert len(staying.server.sessions) >= CLIENTS - client_balance.MAX_IN_FLIGHT
-    await until(lambda: len(staying.server.sessions) == CLIENTS, WAIT)
+    await until(lambda: len(staying.server.sessions) == CLIENTS, TIMEOUT)
     assert staying.ports() == numbers
 
 
 async def test_new_clients_are_rejected_and_exited_clients_are_removed_during_the_handover(two, stack):
     leaving, staying = two
     clients = [await connect_java_client(leaving, stack, port) for port in range(1, CLIENTS + 1)]
-    await until(lambda: len(staying.ports()) == CLIENTS, WAIT)
+    await until(lambda: len(staying.ports()) == CLIENTS, TIMEOUT)
     stopping = asyncio.create_task(leaving.stop())
     await clients[0].hear("ConnectResetRequest")
 
@@ -107,15 +106,15 @@ async def test_new_clients_are_rejected_and_exited_clients_are_removed_during_th
     assert (await newcomer.ask("ServerCheckRequest"))[1]["message"] == "the registry is stopping"
     view = await leaving.view()
     assert (view["ready"], view["why"]) == (False, "leaving")
-    await until(lambda: staying.replication.describe_cluster().members[0].why == "leaving", WAIT)
+    await until(lambda: staying.replication.describe_cluster().members[0].why == "leaving", TIMEOUT)
     assert check_replicas(staying.replication.describe_cluster().members)[0] == "warning"
     await clients[-1].close()
-    await until(lambda: staying.ports() == list(range(1, CLIENTS)), 10)
+    await until(lambda: staying.ports() == list(range(1, CLIENTS)))
     assert not stopping.done()
 
     # Without another replica, there is nothing to wait for.
     await staying.stop()
-    await asyncio.wait_for(stopping, WAIT)
+    await asyncio.wait_for(stopping, TIMEOUT)
 
 
 @pytest.mark.parametrize("limit", ["HANDOVER_TIME", "STALL_TIME"])
@@ -127,4 +126,4 @@ async def test_a_replica_stops_in_time_even_if_no_client_arrives(two, stack, mon
     for client in clients:
         await client.hear("ConnectResetRequest")
         await client.close()
-    await asyncio.wait_for(stopping, WAIT)
+    await asyncio.wait_for(stopping, TIMEOUT)

@@ -14,9 +14,9 @@ from tests.support.nacos.grpc_client import connected
 from tests.support.network.ports import free_port
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
 from tests.support.storage.backup_sites import BackupSite, publish, run_doctor
 from tests.support.storage.fake_etcd import ScriptedEtcd
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.client import Client
 from rollbook.errors import Problem
@@ -28,8 +28,6 @@ from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.storage.core.interface import StorePosition, StoreState
 
 pytestmark = pytest.mark.slow
-
-WAIT = 60
 
 
 @pytest.fixture(autouse=True)
@@ -209,7 +207,7 @@ async def start_replicas(directory, links, **settings):
             await cluster.start(n, etcd_endpoints=(link.url,), nacos_grpc=True, grpc_port=free_port())
             for n, link in enumerate(links)
         ]
-        await until(lambda: all(replica.server.grpc_port for replica in started), WAIT)
+        await until(lambda: all(replica.server.grpc_port for replica in started), TIMEOUT)
         yield started
 
 
@@ -231,18 +229,18 @@ async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_pat
         watched = await stack.enter_async_context(client.config("a"))
 
         await links[0].cut()
-        await until(lambda: cut.server.record_store.state is StoreState.LAST_KNOWN, WAIT)
+        await until(lambda: cut.server.record_store.state is StoreState.LAST_KNOWN, TIMEOUT)
         assert (await cut.problem("PUT", "/configs/a", data="mine"))["detail"].startswith(
             "nothing was written"
         )
         failed = await cut.problem("PUT", "/services/orders/settings", json={"protect_threshold": 0.5})
         assert failed["detail"].startswith("nothing was written")
-        await until(lambda: healthy.replication.describe_cluster().members[0].store_failure, WAIT)
+        await until(lambda: healthy.replication.describe_cluster().members[0].store_failure, TIMEOUT)
         assert (await run_doctor(healthy))[1]["replicas"][0] == "warning"
         assert await cut.text("/configs/a") == "old"
 
         await publish(healthy, "a", "new")
-        await until(lambda: not cut.replication.readiness().ready, WAIT)
+        await until(lambda: not cut.replication.readiness().ready, TIMEOUT)
         assert is_outdated(cut)
         with pytest.raises(Problem, match="no etcd member is available"):
             await cut.server.configs.confirm_current()  # This is where requests that are in flight wait.
@@ -253,13 +251,13 @@ async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_pat
         ]
         assert (await cut.exchange("GET", "/configs/a"))[2]["Connection"] == "close"
         assert (await cut.view())["why"] == "behind_store"
-        await until(lambda: not watched.confirmed and not len(cut.server.sessions), WAIT)
+        await until(lambda: not watched.confirmed and not len(cut.server.sessions), TIMEOUT)
         await nacos.over()
         assert (
             "cannot get the records"
             in (await nacos.ask("ConfigQueryRequest", dataId="a", group="DEFAULT_GROUP"))[1]["message"]
         )
-        await until(lambda: healthy.replication.describe_cluster().members[0].is_outdated, WAIT)
+        await until(lambda: healthy.replication.describe_cluster().members[0].is_outdated, TIMEOUT)
         status, found = await run_doctor(healthy)
         assert (status, found["replicas"]) == (
             1,
@@ -273,13 +271,13 @@ async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_pat
         )
 
         await links[0].connect()
-        await asyncio.wait_for(watched.wait_for(lambda version: version.text == "new"), WAIT)
+        await asyncio.wait_for(watched.wait_for(lambda version: version.text == "new"), TIMEOUT)
         assert (await get_status(cut, "/readyz"), await cut.text("/configs/a")) == (200, "new")
         async with connected(cut.server.grpc_port) as again:
             assert (await again.ask("ConfigQueryRequest", dataId="a", group="DEFAULT_GROUP"))[1][
                 "content"
             ] == "new"
-        await until(lambda: healthy.ports() == [80], WAIT)
+        await until(lambda: healthy.ports() == [80], TIMEOUT)
 
 
 async def test_a_replica_that_starts_on_an_emptied_etcd_waits_for_the_restore(tmp_path, links):
@@ -293,17 +291,17 @@ async def test_a_replica_that_starts_on_an_emptied_etcd_waits_for_the_restore(tm
         etcd.cluster, etcd.revision, etcd.history = "78", 1, []
         etcd.cut_watches()
         await until(
-            lambda: all(one.server.record_store.read_position().is_lost for one in (first, second)), WAIT
+            lambda: all(one.server.record_store.read_position().is_lost for one in (first, second)), TIMEOUT
         )
         failed = await first.problem("PUT", "/configs/b", data="new")
         assert failed["detail"].startswith("nothing was written (not_loaded): etcd has no records")
 
         empty = await cluster.start(2, data_dir=tmp_path / "new")
-        await until(lambda: OutOfService.BEHIND_STORE in empty.server.availability, WAIT)
+        await until(lambda: OutOfService.BEHIND_STORE in empty.server.availability, TIMEOUT)
         assert not empty.replication.ready.is_set()
         assert [await get_status(one, "/configs/a") for one in (first, second, empty)] == [200, 200, 503]
         await site.run("import", "--replace", given=backup)
-        await until(lambda: not is_outdated(empty), WAIT)
+        await until(lambda: not is_outdated(empty), TIMEOUT)
         assert await empty.text("/configs/a") == "content"
 
 
@@ -316,10 +314,10 @@ async def test_a_deleted_user_cannot_log_in_through_a_replica_without_etcd(tmp_p
         assert (await cut.exchange("POST", login))[0] == 200
         await links[0].cut()
         assert (await healthy.request("DELETE", "/users/ann", token=root))[0] < 300
-        await until(lambda: is_outdated(cut), WAIT)
+        await until(lambda: is_outdated(cut), TIMEOUT)
         assert (await cut.exchange("POST", login))[0] == 503
         await links[0].connect()
-        await until(lambda: not is_outdated(cut), WAIT)
+        await until(lambda: not is_outdated(cut), TIMEOUT)
         assert (await cut.exchange("POST", login))[0] == 403
 
 
@@ -359,11 +357,11 @@ async def test_a_client_never_rolls_back_when_it_moves_to_a_replica_that_lags(
             lambda: (
                 lagging.server.configs.subscriptions.count and lagging.server.record_service.is_unconfirmed
             ),
-            WAIT,
+            TIMEOUT,
         )
         assert (await get_status(lagging, "/readyz"), await lagging.text("/configs/a")) == (200, "first")
         await links[0].connect()
-        await until(lambda: watched.confirmed and not lagging.server.record_service.is_unconfirmed, WAIT)
+        await until(lambda: watched.confirmed and not lagging.server.record_service.is_unconfirmed, TIMEOUT)
         await publish(lagging, "a", "fourth")
-        await until(lambda: "fourth" in seen, WAIT)
+        await until(lambda: "fourth" in seen, TIMEOUT)
         assert set(seen) <= {last, "fourth"}

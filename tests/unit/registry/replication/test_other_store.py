@@ -6,15 +6,13 @@ import pytest
 import structlog.testing
 from tests.support.network.ports import free_port
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
 from tests.support.storage.backup_sites import publish, run_doctor
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook_registry.replication.core.messages import StoreReport
 from rollbook_registry.replication.core.store_comparison import GRACE_PERIOD, StoreComparison
 from rollbook_registry.storage.core.interface import StorePosition
-
-WAIT = 60
 
 RIGHT = StorePosition("c", 5, 5, prefix="/shop/", installations=("1a",))
 EMPTY = RIGHT._replace(has_records=False, installations=())
@@ -88,7 +86,7 @@ async def cluster(tmp_path):
 
 
 async def wait_for_reason(replica, reason):
-    await until(lambda: replica.replication.readiness().reason == reason, WAIT)
+    await until(lambda: replica.replication.readiness().reason == reason, TIMEOUT)
 
 
 @pytest.mark.slow
@@ -101,12 +99,12 @@ async def test_a_replica_that_is_rebuilt_without_the_settings_of_the_others_says
     first = cluster.running[0]
     rebuilt = await cluster.start(2, data_dir=tmp_path / "new", **mistake)
     await wait_for_reason(rebuilt, "other_store")
-    await until(lambda: rebuilt.distro.rank.serves, WAIT)
+    await until(lambda: rebuilt.distro.rank.serves, TIMEOUT)
     assert not rebuilt.replication.ready.is_set()
     for method, data in (("GET", None), ("PUT", "mine")):
         assert "--etcd-prefix" in (await rebuilt.problem(method, "/configs/a", data=data))["detail"]
     assert (await rebuilt.exchange("GET", "/readyz"))[0] == 503
-    await until(lambda: first.replication.describe_cluster().members[1].why == "other_store", WAIT)
+    await until(lambda: first.replication.describe_cluster().members[1].why == "other_store", TIMEOUT)
     status, found = await run_doctor(first)
     assert (status, "2 (other_store)" in found["replicas"][1]) == (1, True)
     assert first.replication._list_checking_replicas() == {0, 1}
@@ -114,7 +112,7 @@ async def test_a_replica_that_is_rebuilt_without_the_settings_of_the_others_says
 
     await rebuilt.stop()
     (corrected,) = await cluster.ready(2, data_dir=tmp_path / "new")
-    await until(lambda: corrected.server.availability.reason is None, WAIT)
+    await until(lambda: corrected.server.availability.reason is None, TIMEOUT)
     assert await corrected.text("/configs/a") == "content"
 
 
@@ -137,4 +135,4 @@ async def test_a_replica_without_records_serves_in_an_outage_only_if_no_peer_has
     for replica in with_copies:
         await replica.stop()
     await cluster.ready(0, data_dir=tmp_path / "also new", **outage)
-    await until(lambda: empty.server.availability.reason is None, WAIT)
+    await until(lambda: empty.server.availability.reason is None, TIMEOUT)

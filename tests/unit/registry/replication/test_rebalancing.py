@@ -13,8 +13,8 @@ from tests.support.nacos.grpc_client import connected, ports
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry, key_of
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import ScriptedEtcd
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.client import Client
@@ -26,7 +26,6 @@ from rollbook_registry.replication.core import client_balance
 
 pytestmark = pytest.mark.slow
 
-WAIT = 60
 JAVA = "Nacos-Java-Client:v2.5.1"
 GO = "Nacos-Go-Client:v2.2.7"
 RELOAD = "/nacos/v2/core/loader/reloadCurrent"
@@ -38,7 +37,7 @@ def logged(monkeypatch):
     monkeypatch.setattr(client_balance, "PATIENCE", 0.0)
     monkeypatch.setattr(client_balance, "MIN_PAUSE", 0.01)
     monkeypatch.setattr(rebalancing, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(rebalancing, "ARRIVAL_TIMEOUT", WAIT)
+    monkeypatch.setattr(rebalancing, "ARRIVAL_TIMEOUT", TIMEOUT)
     monkeypatch.setattr(connections, "MIN_AGE_TO_MOVE", 0.0)
     monkeypatch.setattr(connections.SessionConnection, "resubscribe_time", 0.5)
     monkeypatch.setattr(NacosStream, "resubscribe_time", 0.5)
@@ -68,11 +67,11 @@ async def etcd():
 async def three(tmp_path, etcd):
     async with replicas(tmp_path, etcd_endpoints=(f"http://127.0.0.1:{etcd.addresses[0][1]}",)) as cluster:
         started = [await cluster.start(n, nacos_grpc=True, grpc_port=free_port()) for n in range(3)]
-        await until(lambda: all(replica.server.grpc_port for replica in started), WAIT)
+        await until(lambda: all(replica.server.grpc_port for replica in started), TIMEOUT)
         for replica in started:
             # No clients from an earlier run can come back, so do not wait for them.
             replica.distro.bootstrap._ready_since -= 60
-        await until(lambda: all(r.core.subscriptions.initial_sync_complete for r in started), WAIT)
+        await until(lambda: all(r.core.subscriptions.initial_sync_complete for r in started), TIMEOUT)
         yield started
 
 
@@ -115,12 +114,12 @@ async def test_sdk_clients_spread_out_and_miss_nothing(three, stack, allow_moves
         clients.append(await stack.enter_async_context(client))
         await stack.enter_async_context(client.register(an_entry(port)))
         subscriptions.append(await client.subscribe("orders"))
-    await until(lambda: all(replica.ports() == numbers for replica in three), WAIT)
+    await until(lambda: all(replica.ports() == numbers for replica in three), TIMEOUT)
     faults = watch_health(three, numbers)
     publisher = await stack.enter_async_context(Client(three[0].address, follows_splits=False))
 
     allow_moves()
-    async with asyncio.timeout(WAIT):
+    async with asyncio.timeout(TIMEOUT):
         port = 100
         while min(len(replica.server.sessions) for replica in three) < 4:
             # Whenever a drain completes, every caller must already have the change.
@@ -145,7 +144,7 @@ async def test_sdk_clients_spread_out_and_miss_nothing(three, stack, allow_moves
 async def test_a_drain_waits_until_a_moved_subscriber_has_arrived(three, stack, allow_moves, drained_on):
     pod = await stack.enter_async_context(Client(three[drained_on].address, follows_splits=False))
     await stack.enter_async_context(pod.register(an_entry(1)))
-    await until(three[2].ports, WAIT)
+    await until(three[2].ports, TIMEOUT)
     await add_idle_clients(three[2], stack)
     caller = await three[2].open_raw_session()
     subscribe = protocol.Subscribe(id=1, namespace="public", group="DEFAULT_GROUP", service="orders")
@@ -172,7 +171,7 @@ async def test_a_nacos_client_keeps_its_instance_and_holds_up_drains(three, stac
     old = await stack.enter_async_context(connected(three[2].server.grpc_port, clientVersion=JAVA))
     await old.register(1)
     await old.subscribe()
-    await until(lambda: all(replica.ports() == [1] for replica in three), WAIT)
+    await until(lambda: all(replica.ports() == [1] for replica in three), TIMEOUT)
     faults = watch_health(three, [1])
 
     allow_moves()
@@ -180,7 +179,7 @@ async def test_a_nacos_client_keeps_its_instance_and_holds_up_drains(three, stac
     await old.close()
     await stack.enter_async_context(pod.register(an_entry(2)))
     assert not await pod.barrier(key_of("orders"), timeout=1)
-    await until(lambda: three[1].ports() == [1, 2], WAIT)
+    await until(lambda: three[1].ports() == [1, 2], TIMEOUT)
     new = await stack.enter_async_context(connected(three[1].server.grpc_port, clientVersion=JAVA))
     await new.register(1)
     assert ports((await new.subscribe())[1]["serviceInfo"]) == [1, 2]
@@ -202,20 +201,20 @@ async def test_a_relayed_nacos_client_keeps_its_instance(three, stack, allow_mov
 
     await add_idle_clients(three[2], stack)
     old = await connect_through_relay(three[2])
-    await until(lambda: all(replica.ports() == [1] for replica in three), WAIT)
+    await until(lambda: all(replica.ports() == [1] for replica in three), TIMEOUT)
     faults = watch_health(three, [1])
 
     allow_moves()
     await (old.hear("ConnectResetRequest") if agent == JAVA else old.over())
     await old.close()
-    await until(lambda: len(three[2].server.nacos_grpc) == 2, WAIT)
+    await until(lambda: len(three[2].server.nacos_grpc) == 2, TIMEOUT)
     new = await connect_through_relay(three[1])
     (connection,) = three[1].server.nacos_grpc
     assert connection.peer.pod is not None
-    await until(lambda: all(replica.catalog.get_lease(connection.lease_id) for replica in three), WAIT)
+    await until(lambda: all(replica.catalog.get_lease(connection.lease_id) for replica in three), TIMEOUT)
     assert faults == []
     await new.close()
-    await until(lambda: not any(replica.ports() for replica in three), 10)
+    await until(lambda: not any(replica.ports() for replica in three))
 
 
 async def test_risky_clients_stay_and_a_pinned_client_is_left_alone(three, stack, allow_moves):
@@ -226,7 +225,7 @@ async def test_risky_clients_stay_and_a_pinned_client_is_left_alone(three, stack
     bridge = await stack.enter_async_context(Client(busy.address, follows_splits=False))
     draining, judged, pinned = [await stack.enter_async_context(Client(busy.address)) for _ in range(3)]
     await asyncio.gather(*(client.wait_connected() for client in (operator, bridge, draining)))
-    await until(lambda: operator.session.attached, WAIT)
+    await until(lambda: operator.session.attached, TIMEOUT)
     await draining.barrier(key_of("orders"), timeout=30)
     await stack.enter_async_context(judged.config("a"))
     await stack.enter_async_context(pinned.register(an_entry(1)))
@@ -238,8 +237,8 @@ async def test_risky_clients_stay_and_a_pinned_client_is_left_alone(three, stack
     staying = {c for c in busy.server.sessions.list_connections() if c.session.lease != pinned.session.lease}
 
     allow_moves()
-    await until(lambda: count_moves(busy) == client_balance.MAX_RETURNS, WAIT)
-    await until(lambda: not busy.distro.describe_load().is_moving, WAIT)
+    await until(lambda: count_moves(busy) == client_balance.MAX_RETURNS, TIMEOUT)
+    await until(lambda: not busy.distro.describe_load().is_moving, TIMEOUT)
     await asyncio.sleep(1)  # enough for several more rounds
     assert count_moves(busy) == client_balance.MAX_RETURNS
     assert staying < set(busy.server.sessions.list_connections())
@@ -247,9 +246,9 @@ async def test_risky_clients_stay_and_a_pinned_client_is_left_alone(three, stack
 
 async def test_a_replica_whose_store_fails_tells_its_peers_that_it_is_unfit(three, etcd):
     peer = three[0].replication.membership.peers[1]
-    await until(lambda: peer.load.is_fit and peer.load.accepts_clients, WAIT)
+    await until(lambda: peer.load.is_fit and peer.load.accepts_clients, TIMEOUT)
     await etcd.cleanup()
-    await until(lambda: not peer.load.is_fit, WAIT)
+    await until(lambda: not peer.load.is_fit, TIMEOUT)
 
 
 async def test_reload_current_keeps_the_given_number_of_connections(start, stack):
@@ -261,5 +260,5 @@ async def test_reload_current_keeps_the_given_number_of_connections(start, stack
     assert not any(stream.reset_requested for stream in registry.server.nacos_grpc.list_streams())
     assert await registry.text(f"{RELOAD}?count=1") == "success"
     await leaves.over()
-    await until(lambda: len(registry.server.nacos_grpc) == 1, WAIT)
+    await until(lambda: len(registry.server.nacos_grpc) == 1, TIMEOUT)
     assert len(registry.catalog.get_service(key_of("orders")).instances) == 1

@@ -13,7 +13,7 @@ import structlog
 from tests.support.platforms.markers import requires_loopback_range
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.client import Client
@@ -204,7 +204,7 @@ asyncio.run(main())
 
 async def test_replicas_without_data_do_not_wait_for_a_ready_peer(tmp_path):
     async with replicas(tmp_path, snapshot_after=500.0) as cluster:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             nodes = await cluster.ready()
         reasons = {r.replication.readiness().reason.value for r in nodes}
     assert reasons - {"from_peer"} == {"all_bookless"}
@@ -350,12 +350,12 @@ async def test_repeated_rejections_are_logged_once(cluster, monkeypatch):
             return should_log(self, what)
 
         monkeypatch.setattr(LogThrottle, "should_log", count)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             await refused.wait()
         await stranger.stop()
         duplicate = await cluster.start(1, session_port=0, data_dir=cluster.directory / "double")
         turns = duplicate.replication._event_counter.counts
-        await until(lambda: turns["refused_by_peer",] >= 3, 60)
+        await until(lambda: turns["refused_by_peer",] >= 3)
     events = [entry["event"] for entry in logs if entry["log_level"] == "warning"]
     assert events.count("refused_by_peer") == 1
     # Replicas 0 and 1 each logged the wrong secret, and replica 0 also logged the duplicate ordinal.
@@ -383,7 +383,7 @@ async def test_invalid_handshakes_are_rejected(nodes, sent):
     ):
         await ws.receive_bytes()
         await ws.send_bytes(sent)
-        message = await ws.receive(timeout=10)
+        message = await ws.receive(timeout=TIMEOUT)
         assert message.type in {aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED}
     assert all(m.linked for m in nodes[0].replication.describe_cluster().members)
 
@@ -398,7 +398,7 @@ async def test_unauthenticated_clients_cannot_send_large_messages(nodes):
         assert transport is not None
         with contextlib.suppress(ConnectionError, aiohttp.ClientError):
             await ws.send_bytes(b"x" * peer_handshake.MAX_HANDSHAKE_BYTES)
-        message = await ws.receive(timeout=10)
+        message = await ws.receive(timeout=TIMEOUT)
         assert message.type in {aiohttp.WSMsgType.ERROR, aiohttp.WSMsgType.CLOSED}
     closed = nodes[0].server.connection_monitor._metrics.connections_closed.labels("too_much")
     assert closed._value.get() == 1

@@ -9,7 +9,7 @@ import ssl
 import pytest
 from tests.support.network.certificates import Authority
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
 LOOPS = ("uvloop",)
@@ -111,6 +111,6 @@ async def test_man_in_the_middle_between_replicas_is_detected(cluster, tmp_path,
             peers=f"0=127.0.0.1:{port},1=127.0.0.1:{cluster.session_ports[1]}",
         )
         failures = higher.server._peers._logged_failures
-        await until(lambda: "the connection between them is being intercepted" in failures.get(0, ""), 30)
+        await until(lambda: "the connection between them is being intercepted" in failures.get(0, ""))
         assert lower.server._peers.find_peer_connection(1) is None
         await higher.stop()

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -31,5 +32,5 @@ cli.main()
 
 def test_the_garbage_collector_stays_tuned_while_the_registry_stops(tmp_path):
     command = (sys.executable, "-c", REPORT_COLLECTOR, *FLAGS, "--data-dir", str(tmp_path))
-    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIMEOUT).stdout
     assert int(output.partition("frozen objects:")[2].split()[0]) > 10_000

@@ -103,7 +103,7 @@ async def test_process_exits_when_a_task_fails(tmp_path, task):
     ):  # fmt: skip
         await registry.wait_for_log_event("serving")
         registry.process.send_signal(signal.SIGUSR1)
-        assert (await registry.wait_for_log_event("registry_stopped", 30))["task"] == task
+        assert (await registry.wait_for_log_event("registry_stopped"))["task"] == task
         assert await registry.process.wait() == 1
 
 
@@ -130,5 +130,5 @@ async def test_replica_exits_if_its_grpc_port_is_taken(tmp_path):
             "--session-port", str(session_port), "--peers", f"0=127.0.0.1:{session_port}", "--ordinal", "0",
             "--peer-secret-file", str(tmp_path / "secret"),
         ) as registry:  # fmt: skip
-            assert "--grpc-port" in (await registry.wait_for_log_event("registry_stopped", 60))["error"]
+            assert "--grpc-port" in (await registry.wait_for_log_event("registry_stopped"))["error"]
             assert await registry.process.wait() == 1

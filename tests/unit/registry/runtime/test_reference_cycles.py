@@ -12,7 +12,7 @@ from tests.support.nacos.grpc_client import an_instance, encode_nacos_message
 from tests.support.nacos.http_client import JAVA, Nacos
 from tests.support.registry.catalog import an_entry, key_of
 from tests.support.registry.logins import SECRET, LoginHarness
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.errors import Problem

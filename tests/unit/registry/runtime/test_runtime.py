@@ -18,7 +18,7 @@ from collections import deque
 import pytest
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
-from tests.support.registry.servers import until
+from tests.support.timeouts import LONG_TIMEOUT, until
 
 from rollbook_registry.runtime.garbage_collection import (
     MAX_DEFERRED_INTERVALS,
@@ -226,7 +226,7 @@ def test_a_blocking_step_is_counted_and_logged_with_its_function():
         [sys.executable, "-c", code],
         capture_output=True,
         text=True,
-        timeout=240,
+        timeout=LONG_TIMEOUT,
         env=os.environ | {"PYTHONPATH": os.pathsep.join([os.path.dirname(__file__), *sys.path])},  # noqa: PTH120
         check=False,
     )

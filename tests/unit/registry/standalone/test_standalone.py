@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.network.ports import free_port, is_free
+from tests.support.timeouts import TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -98,7 +99,7 @@ class Container:
 
     def request(self, method, path, body=None, *, port=None, **headers):
         with contextlib.closing(
-            http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=60)
+            http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=TIMEOUT)
         ) as connection:
             connection.request(method, path, body, headers)
             response = connection.getresponse()

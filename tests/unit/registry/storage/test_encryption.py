@@ -15,9 +15,10 @@ from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
 from tests.support.storage.encryption_keys import NEW, NEW_ID, OLD, OLD_ID, write_keys
 from tests.support.storage.fake_etcd import ScriptedEtcd
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook.model.limits import MAX_CONFIG_BYTES

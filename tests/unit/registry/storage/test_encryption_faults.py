@@ -7,8 +7,8 @@ import shutil
 
 import pytest
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import until
 from tests.support.storage.encryption_keys import NEW, NEW_ID, OLD, OLD_ID
+from tests.support.timeouts import until
 from tests.unit.registry.storage import test_encryption
 from tests.unit.registry.storage.test_encryption import (
     MARKER,

@@ -16,8 +16,9 @@ import structlog.testing
 from click.testing import CliRunner
 from tests.support.programs.processes import LoggedProcess
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import until
 
 from rollbook_registry.storage.core.downgrade_guard import GUARD_RECORDS
 from rollbook_registry.storage.core.interface import StoreOpenError

@@ -9,8 +9,8 @@ import pytest
 from aiohttp import web
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import ORDERS
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import ScriptedEtcd
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook.model.balancing_settings import Balancing

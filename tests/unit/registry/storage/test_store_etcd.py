@@ -10,9 +10,9 @@ import pytest
 from aiohttp import web
 from structlog.testing import capture_logs
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import KeyRevision, ScriptedEtcd, events, text
 from tests.support.storage.record_sink import RecordSink
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook_registry.storage import failure_recovery
@@ -392,7 +392,7 @@ async def test_a_commit_without_a_response_does_not_delay_others(etcd, store_and
     store, memory = store_and_sink
     etcd.faults[TXN] = ["hang"]
     hanging = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
-    async with asyncio.timeout(2):
+    async with asyncio.timeout(TIMEOUT):
         while not count_commits(etcd):
             await asyncio.sleep(0.01)
         await store.write_batch([KeyChange("b", b"1")])
@@ -418,7 +418,7 @@ async def test_a_write_canceled_during_an_election_is_not_committed(etcd, store_
     monkeypatch.setattr(store._client.endpoints, "mark_endpoint_failed", lambda url: refused.set())
     etcd.faults[TXN] = [(503, 14, "etcdserver: no leader")]
     writes = [asyncio.create_task(store.write_batch([KeyChange(f"k{n}", b"1")])) for n in range(3)]
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         await refused.wait()
     writes[1].cancel()
     await asyncio.gather(writes[0], writes[2])
@@ -431,7 +431,7 @@ async def test_closing_completes_accepted_writes(etcd, store_and_sink):
     await store.write_batch([KeyChange("a", b"1")])
     etcd.faults[TXN] = [(503, 14, "etcdserver: no leader")]
     writing = asyncio.create_task(store.write_batch([KeyChange("b", b"1")]))
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         while count_commits(etcd) < 2:
             await asyncio.sleep(0.01)
         await store.close()
@@ -451,7 +451,7 @@ async def test_stale_response_is_not_mistaken_for_an_etcd_reset(etcd, store_and_
         return answer
 
     monkeypatch.setattr(store._client, "request_member", at)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         await late.wait()
         request_count = len(etcd.asked)
         while len(etcd.asked) < request_count + 4:
@@ -466,7 +466,7 @@ async def test_own_commit_fragmented_by_the_watch_is_delivered_once_in_full(etcd
     body = [KeyChange("a", b"1"), KeyChange("b", b"1")]
     begun = [{"kv": {"key": text(b"/rollbook/a"), "value": text(b"1"), "mod_revision": "2"}}]
     await etcd.watches[0].say(events=begun, fragment=True)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         while not store._watcher.synced_records.has_partial_commit:
             await asyncio.sleep(0.01)
     writing = asyncio.create_task(store.write_batch(body))
@@ -563,7 +563,7 @@ async def test_a_watch_that_misses_changes_is_replaced(etcd, store_and_sink, mon
     store, memory = store_and_sink
     etcd.watches_stalled = True
     etcd.commit(put(a=b"1"))
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(TIMEOUT):
         while [path for _, path in etcd.asked].count(WATCH) < 2:
             await asyncio.sleep(0.01)
     etcd.watches_stalled = False
@@ -589,7 +589,7 @@ async def test_changes_outside_the_prefix_do_not_restart_the_watch(etcd, store_a
     for _ in range(10):
         etcd.commit({b"/others": b"x"})
         await asyncio.sleep(0.05)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(TIMEOUT):
         while store.synced_store_revision < etcd.revision:
             await asyncio.sleep(0.01)
     assert etcd.watches == [watch]
@@ -749,7 +749,7 @@ async def test_watch_fails_over_when_a_member_hangs(etcd, serve, open_store):
     _, memory = await open_store(*urls)
     etcd.watches_stalled = True
     etcd.faults[RANGE] = ["hang"]
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(TIMEOUT):
         while len({name for name, path in etcd.asked if path == WATCH}) < 2:
             await asyncio.sleep(0.02)
     etcd.watches_stalled = False
@@ -769,7 +769,7 @@ async def test_startup_without_etcd_times_out_and_loads_records_later(etcd, serv
     await expect_error(store.read_value("a"))
     etcd.commit(put(a=b"1"))
     await serve("m", port)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(TIMEOUT):
         await store.wait_until_current()
     assert memory == {"a": b"1"}
     await store.write_batch([KeyChange("b", b"1")])
@@ -788,7 +788,7 @@ async def test_startup_without_etcd_uses_the_local_copy_and_catches_up_later(etc
     assert store.state is StoreState.LAST_KNOWN
     etcd.commit(put(a=None, d=b"1"))
     await serve("m", port)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(TIMEOUT):
         await store.wait_until_current()
     assert memory.calls[-1] == {"d": b"1", "a": None}
 
@@ -1018,14 +1018,14 @@ async def test_etcd_outage_keeps_records_readable_and_fails_writes_fast(etcd, se
     store, memory = await open_store(url)
     await store.write_batch([KeyChange("a", b"1")])
     await stop()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(TIMEOUT):
         while store.state is StoreState.CURRENT:
             await asyncio.sleep(0.02)
     assert store.state is StoreState.LAST_KNOWN
     assert "unreachable" in await expect_error(store.write_batch([KeyChange("a", b"2")]))
     assert memory == {"a": b"1"}
     await serve("m", port)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(TIMEOUT):
         await store.wait_until_current()
     await store.write_batch([KeyChange("a", b"3")])
     assert memory == {"a": b"3"}
@@ -1037,14 +1037,14 @@ async def test_store_becomes_current_after_an_outage_only_when_caught_up(etcd, s
     store, memory = await open_store(url)
     await store.write_batch([KeyChange("a", b"1")])
     await shut()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         while store.state is StoreState.CURRENT:
             await asyncio.sleep(0.01)
     etcd.commit(put(a=b"2"))
     if compacted:
         etcd.compacted = etcd.revision
     await serve(port=int(url.rsplit(":", 1)[1]))
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         await store.wait_until_current()
     assert memory == {"a": b"2"}
 

@@ -14,8 +14,8 @@ from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import ScriptedEtcd
+from tests.support.timeouts import until
 
 from rollbook_cli.commands import main
 from rollbook_registry.api.http.services.diagnostics import DiagnosticsApi
@@ -116,7 +116,7 @@ async def test_a_failing_store_is_reported_until_it_recovers(registry, tmp_path)
     assert (await registry.request("POST", INSTANCES, json={"ip": "10.0.0.2", "port": 80}))[0] == 201
 
     moved.rename(store.path)
-    await until(lambda: store.failure is None, timeout=30)
+    await until(lambda: store.failure is None)
     metrics, findings, page = await inspect(registry)
     assert "\nrollbook_store_failing 0.0" in metrics
     assert findings["store"]["level"] == "ok"

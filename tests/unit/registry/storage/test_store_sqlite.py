@@ -20,7 +20,7 @@ from tests.support.programs.killed_writers import (
     write_batches,
     write_on_a_small_disk,
 )
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook_registry.storage import failure_recovery
@@ -522,7 +522,7 @@ async def test_a_hanging_disk_delays_writers_only_until_the_timeout(open_store):
     counted = []
     store, memory = await open_store(timeout=0.05, count_outcome=counted.append)
     release = threading.Event()
-    entered = run_on_database_thread(store, lambda _: release.wait(10))
+    entered = run_on_database_thread(store, lambda _: release.wait(TIMEOUT))
     first = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
     assert await asyncio.to_thread(entered.wait, 5)
     second = asyncio.create_task(store.write_batch([KeyChange("b", b"1")]))
@@ -542,7 +542,7 @@ async def test_too_many_waiting_writes_are_rejected_immediately(open_store, monk
     monkeypatch.setattr(module, "MAX_WAITING_JOBS", 3)
     store, memory = await open_store()
     release = threading.Event()
-    entered = run_on_database_thread(store, lambda _: release.wait(10))
+    entered = run_on_database_thread(store, lambda _: release.wait(TIMEOUT))
     first = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
     assert await asyncio.to_thread(entered.wait, 5)
     waiting = [asyncio.create_task(store.write_batch([KeyChange(f"k{n}", b"")])) for n in range(3)]

@@ -14,7 +14,8 @@ from tests.support.nacos.grpc_client import connected
 from tests.support.network.certificates import Authority
 from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.catalog import ORDERS, an_entry
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
+from tests.support.timeouts import LONG_TIMEOUT, until
 
 from rollbook import Client
 from rollbook_registry.naming.model.leases import LeaseKind
@@ -172,11 +173,11 @@ async def test_silent_connections_to_another_port_do_not_keep_a_dead_http_instan
 
     flooding = asyncio.create_task(flood())
     try:
-        await until(lambda: registry.catalog.overloads.list_overloaded_ports(registry.core.now()), 60)
+        await until(lambda: registry.catalog.overloads.list_overloaded_ports(registry.core.now()))
         path = "/nacos/v1/ns/instance?serviceName=orders&ip=10.0.0.1&port=8080"
         assert (await registry.exchange("POST", path))[0] == 200
         assert registry.catalog.get_service(ORDERS).instances
-        await until(lambda: not registry.catalog.get_service(ORDERS).instances, 20)
+        await until(lambda: not registry.catalog.get_service(ORDERS).instances)
         assert not flooding.done()
     finally:
         flooding.cancel()
@@ -205,7 +206,7 @@ async def test_a_fleet_returns_to_an_overloaded_registry_without_losing_an_insta
             for port in fleet:
                 client = await stack.enter_async_context(Client(registry.address, ssl=registry.tls))
                 client.put(an_entry(port))
-            await until(lambda: is_finished, timeout=240)
+            await until(lambda: is_finished, timeout=LONG_TIMEOUT)
 
     def restore_instances(catalog, now):
         for port in fleet:
@@ -219,7 +220,7 @@ async def test_a_fleet_returns_to_an_overloaded_registry_without_losing_an_insta
     registry.core.apply(restore_instances)
     is_finished, running = False, asyncio.create_task(asyncio.to_thread(asyncio.run, run_fleet()))
     try:
-        async with asyncio.timeout(200):
+        async with asyncio.timeout(LONG_TIMEOUT):
             while any(lease.startswith("old-") for lease in registry.catalog.leases.by_id):
                 assert (
                     await asyncio.to_thread(send_probe, registry, registry.server.http_port)

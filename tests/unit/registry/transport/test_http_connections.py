@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from tests.support.network.raw_clients import GET, HEALTH, fill, read_metric_value
 from tests.support.registry.catalog import ORDERS, an_entry, key_of
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.model.limits import MAX_SERVICES_PER_BARRIER

@@ -4,7 +4,7 @@ import asyncio
 import socket
 
 import pytest
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook_registry.transport import sockets
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.network.raw_clients import HEALTH
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook_registry.transport import long_urls
 from rollbook_registry.transport.long_urls import MAX_URL_BYTES, RequestLineReader, UrlBudget

@@ -7,6 +7,7 @@ import select
 import socket
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 INSTANCE = "/nacos/v1/ns/instance?serviceName=orders&ip=127.0.0.1&port=80"
 LOOPS = ("asyncio", "uvloop")
@@ -17,7 +18,7 @@ LOOPS = ("asyncio", "uvloop")
 async def test_removal_is_journaled_before_the_response_is_sent(registry, path, half_close):
     await registry.exchange("POST", INSTANCE)
     commits = []
-    with socket.create_connection(("127.0.0.1", registry.server.http_port), timeout=10) as client:
+    with socket.create_connection(("127.0.0.1", registry.server.http_port), timeout=TIMEOUT) as client:
 
         def record_commit():
             if not registry.catalog.services.instance_count:

@@ -16,7 +16,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from tests.support.network.certificates import Authority
 from tests.support.network.raw_clients import GET, read_metric_value
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -274,7 +274,7 @@ async def test_a_stopping_registry_does_not_wait_for_handshakes(start, connect, 
     raw = await connect(registry.server.http_port, ssl=None)
     raw.writer.write(b"\x16")
     await until(lambda: len(registry.server.connection_monitor.limiter) == 1)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         await registry.server.__aexit__()
         assert await raw.closed() == b""
 

@@ -12,7 +12,7 @@ import weakref
 
 import pytest
 from tests.support.network.certificates import Authority
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook_registry.transport.tls_transport import start_tls
 

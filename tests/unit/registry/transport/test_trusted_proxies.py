@@ -13,7 +13,8 @@ import structlog
 from tests.support.console.html_client import visitor
 from tests.support.nacos.grpc_client import RawGrpcClient, encode_nacos_message
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import RawSessionClient, until
+from tests.support.registry.servers import RawSessionClient
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -210,7 +211,7 @@ async def test_udp_pushes_go_to_the_client_instead_of_the_proxy(start):
         headers = {**forwarded("127.0.0.2"), "User-Agent": "Nacos-Java-Client:v1.4.8"}
         await registry.exchange("GET", path, headers=headers)
         await registry.exchange("POST", "/nacos/v1/ns/instance?serviceName=orders&ip=127.0.0.1&port=80")
-        assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(receiver, 65536), 10)
+        assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(receiver, 65536), TIMEOUT)
 
 
 # --- sessions --------------------------------------------------------------------------------------------
@@ -316,7 +317,7 @@ async def test_the_grpc_connection_limit_applies_to_each_visitor(start):
         second = ForwardedGrpcClient(registry, EVE)
         try:
             call = second._streams()
-            assert await asyncio.wait_for(call.code(), 10) == grpc.StatusCode.UNAVAILABLE
+            assert await asyncio.wait_for(call.code(), TIMEOUT) == grpc.StatusCode.UNAVAILABLE
             assert f"address {EVE} has reached its limit" in await call.details()
         finally:
             await second.close()

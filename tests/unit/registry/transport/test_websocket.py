@@ -10,7 +10,7 @@ import structlog
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.network.websocket_frames import UPGRADE, Connection, Transport, encode_client_frame
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook_registry.transport import websocket
@@ -348,16 +348,16 @@ async def test_nothing_is_written_to_a_closing_connection(harness):
 
 
 async def read_frame(raw):
-    first, size = await asyncio.wait_for(raw.reader.readexactly(2), 10)
+    first, size = await asyncio.wait_for(raw.reader.readexactly(2), TIMEOUT)
     if size == 126:
         size = int.from_bytes(await raw.reader.readexactly(2))
-    return first & 0xF, await asyncio.wait_for(raw.reader.readexactly(size), 10)
+    return first & 0xF, await asyncio.wait_for(raw.reader.readexactly(size), TIMEOUT)
 
 
 async def test_frames_pipelined_with_the_handshake_are_handled_in_order(registry, connect):
     raw = await connect(registry.server.session_port)
     await raw.say(UPGRADE + ping(1) + ping(2))
-    head = await asyncio.wait_for(raw.reader.readuntil(b"\r\n\r\n"), 10)
+    head = await asyncio.wait_for(raw.reader.readuntil(b"\r\n\r\n"), TIMEOUT)
     assert head.startswith(b"HTTP/1.1 101")
     await raw.say(ping(3))
     codec = protocol.FrameCodec(protocol.JSON_SUBPROTOCOL)
@@ -385,7 +385,7 @@ async def test_open_session_does_not_keep_a_handler_task_running(registry, conne
     for _ in range(5):
         raw = await connect(registry.server.session_port)
         await raw.say(UPGRADE + ping(1))
-        await asyncio.wait_for(raw.reader.readuntil(b"\r\n\r\n"), 10)
+        await asyncio.wait_for(raw.reader.readuntil(b"\r\n\r\n"), TIMEOUT)
         await read_frame(raw)
     await until(lambda: len(handler_tasks()) == 1)
     assert len(registry.server.sessions) == 5
@@ -404,7 +404,7 @@ async def test_burst_of_thousands_of_frames_is_handled_in_order(registry, connec
     count = 5000
     frames_ = b"".join(ping(n) for n in range(count))
     sending = asyncio.create_task(raw.say(UPGRADE + frames_ if behind_the_handshake else UPGRADE))
-    await asyncio.wait_for(raw.reader.readuntil(b"\r\n\r\n"), 10)
+    await asyncio.wait_for(raw.reader.readuntil(b"\r\n\r\n"), TIMEOUT)
     if not behind_the_handshake:
         await sending
         sending = asyncio.create_task(raw.say(frames_))

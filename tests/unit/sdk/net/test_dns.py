@@ -7,6 +7,7 @@ import socket
 import threading
 
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.net import dns
 
@@ -22,7 +23,7 @@ class NameServer:
 
     def __call__(self, host, port, **_):
         self.resolved_hosts.append(host)
-        assert self.released.wait(60)
+        assert self.released.wait(TIMEOUT)
         if host == "unknown":
             raise socket.gaierror(-2, "Name or service not known")
         return list(ADDRESSES)

@@ -10,6 +10,7 @@ import time
 
 import pytest
 from tests.support.registry.catalog import ORDERS
+from tests.support.timeouts import TIMEOUT
 
 from rollbook._waiters_and_coalescing import SubscriptionState
 from rollbook.balance import Surroundings
@@ -104,15 +105,15 @@ async def test_subscribers_of_one_list_all_see_its_last_state(subscription):
 
     tasks = [asyncio.create_task(follow(name)) for name in seen]
     waiter = asyncio.create_task(subscription.wait_for(lambda instances: len(instances) == 1))
-    await asyncio.wait_for(quick_saw.wait(), 5)
+    await asyncio.wait_for(quick_saw.wait(), TIMEOUT)
     quick_saw.clear()
     subscription.view.restore_from_cache([an_instance("a")], "r")
     subscription._subscription_state.publish_change(InstanceChanges([], []))
-    await asyncio.wait_for(quick_saw.wait(), 5)
-    assert len(await asyncio.wait_for(waiter, 5)) == 1
+    await asyncio.wait_for(quick_saw.wait(), TIMEOUT)
+    assert len(await asyncio.wait_for(waiter, TIMEOUT)) == 1
     # The fast subscriber has consumed the change and is waiting again before the slow one resumes.
     slow_may_go_on.set()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(TIMEOUT):
         while len(seen["slow"]) < 2:
             await asyncio.sleep(0)
     for task in tasks:

@@ -11,6 +11,7 @@ import logging
 import aiohttp
 import pytest
 from aiohttp import web
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import timeouts
 from rollbook.net import websocket
@@ -70,7 +71,7 @@ async def test_unresponsive_address_is_retried(monkeypatch):
     monkeypatch.setattr(loop, "sock_connect", sock_connect)
     async with serving(echo) as port:
         began = loop.time()
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             ws = await connected(port)
         assert loop.time() - began >= 3 * timeouts.NEXT_ADDRESS_DELAY
         assert tries == [("127.0.0.1", port)] * 4
@@ -151,7 +152,7 @@ async def test_canceled_close_leaves_no_connection_behind():
         await asyncio.sleep(0)
         closing.cancel()
         await asyncio.wait([closing])
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(TIMEOUT):
             await gone.wait()
 
 

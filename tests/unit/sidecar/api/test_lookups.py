@@ -9,6 +9,7 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from tests.support.programs.retained_memory import measure_retained_mib
 from tests.support.sidecar.proxy_peers import connected, port_of
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import protocol
 from rollbook.model.identifiers import ServiceKey
@@ -93,7 +94,7 @@ async def test_long_poll_returns_when_the_list_changes(registry, run, instance):
         await asyncio.sleep(0.05)
         assert not polling.done()
         await registry.push("orders", instance())
-        response, changed = await asyncio.wait_for(polling, 5)
+        response, changed = await asyncio.wait_for(polling, TIMEOUT)
         assert response.status == 200
         assert len(changed["instances"]) == 1
         assert response.headers["ETag"] == f'"{changed["revision"]}"'
@@ -122,7 +123,7 @@ async def test_long_poll_does_not_delay_the_shutdown(registry, run):
             polling = asyncio.create_task(poll(caller.sidecar.lookup_port, found["revision"]))
             await asyncio.sleep(0.05)
             assert not polling.done()
-        assert await asyncio.wait_for(polling, 5) == found
+        assert await asyncio.wait_for(polling, TIMEOUT) == found
 
 
 async def test_filters_by_cluster_health_and_metadata(registry, run, instance, service):

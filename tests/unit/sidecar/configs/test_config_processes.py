@@ -12,6 +12,7 @@ from tests.support.kubernetes.injected_pods import SETTINGS, apply, make_unsched
 from tests.support.kubernetes.rollbook_processes import Sidecar, sidecar_variables, until
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
 from rollbook_operator.webhook.core.injection import inject_sidecar
@@ -295,7 +296,7 @@ async def test_reload_request_is_retried_until_the_application_accepts_it(harnes
         writer.write(f"HTTP/1.1 {statuses.pop(0)}\r\n\r\n".encode())
         writer.close()
 
-    async with await asyncio.start_server(handle, "127.0.0.1", 0) as server, asyncio.timeout(60):
+    async with await asyncio.start_server(handle, "127.0.0.1", 0) as server, asyncio.timeout(TIMEOUT):
         port = server.sockets[0].getsockname()[1]
         sidecar = await harness.start_sidecar(
             "app.yaml", CONFIGS_RELOAD=f"http://localhost:{port}/actuator/refresh"

@@ -6,13 +6,12 @@ import contextlib
 import shutil
 
 import pytest
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
 from tests.support.storage.backup_sites import publish
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.model.configs import make_config_key
 from rollbook_sidecar.configs.file_writer import DATA_LINK
-
-WAIT = 60
 
 
 class Site:
@@ -44,16 +43,16 @@ class Site:
         """Run the sidecar until the registry that is ahead has delivered ``content``, or a deletion."""
         await set_content(self.ahead, content)
         async with self.run_sidecar(self.ahead.address) as caller:
-            await until(lambda: is_confirmed(caller, "app"), WAIT)
+            await until(lambda: is_confirmed(caller, "app"), TIMEOUT)
             await self.flush(self.ahead, "flushed")
             await self.flush(self.ahead, "initial")
             # Stopping the sidecar does not stop the thread that writes the files, so let it finish.
-            await until(lambda: caller.sidecar.configs.files.written.get("marker") == b"initial", WAIT)
+            await until(lambda: caller.sidecar.configs.files.written.get("marker") == b"initial", TIMEOUT)
 
     async def flush(self, registry, marker):
         """Wait until the files reflect everything that the registry has sent so far."""
         await publish(registry, "marker", marker)
-        await until(lambda: self.read("marker") == marker, WAIT)
+        await until(lambda: self.read("marker") == marker, TIMEOUT)
 
     @contextlib.asynccontextmanager
     async def restart_on_lagging_replica(self):
@@ -63,7 +62,7 @@ class Site:
         center = self.lagging.server.configs
         center.confirm_current = fail_to_confirm
         async with self.run_sidecar(self.lagging.address) as caller:
-            await until(lambda: is_confirmed(caller, "marker"), WAIT)
+            await until(lambda: is_confirmed(caller, "marker"), TIMEOUT)
             yield caller
 
     def recover_store(self):
@@ -116,7 +115,7 @@ async def test_file_rolls_back_only_when_the_store_confirms_it(site, tmp_path, m
         assert site.read() == new
         # To the sidecar, this looks the same as a rollback, a restored backup, or a new registry.
         site.recover_store()
-        await until(lambda: site.read() == old, WAIT)
+        await until(lambda: site.read() == old, TIMEOUT)
 
 
 @pytest.mark.slow
@@ -142,7 +141,7 @@ async def test_cache_alone_remembers_a_deletion(site):
     async with site.restart_on_lagging_replica() as caller:
         assert (await caller.get("/configs/app"))[0].status == 404
         site.recover_store()
-        await until(lambda: site.read() == "old", WAIT)
+        await until(lambda: site.read() == "old", TIMEOUT)
         assert (await caller.get("/configs/app"))[1] == "old"
 
 
@@ -154,11 +153,11 @@ async def test_replica_with_the_same_content_confirms_it_during_an_outage(site, 
     if cache == "missing":
         shutil.rmtree(site.cache_dir)
     async with site.restart_on_lagging_replica() as caller:
-        await until(lambda: is_confirmed(caller, "app"), WAIT)
+        await until(lambda: is_confirmed(caller, "app"), TIMEOUT)
         assert (await caller.get("/configs/app"))[1] == "same"
 
 
 async def test_new_sidecar_starts_from_unconfirmed_content(site):
     await set_content(site.lagging, "old")
     async with site.restart_on_lagging_replica():
-        await until(lambda: site.read() == "old", WAIT)
+        await until(lambda: site.read() == "old", TIMEOUT)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from tests.support.timeouts import until
+
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook_common.configs.mount_options import parse_config_files
 from rollbook_sidecar.configs import mounted_files as files_module
@@ -37,12 +39,6 @@ class FullDirectory(ConfigDirectory):
         if self.is_full:
             raise OSError(28, "No space left on device")
         super().replace_files(contents, sources)
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 @contextlib.asynccontextmanager

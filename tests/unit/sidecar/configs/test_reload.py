@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.network.ports import free_port
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_common.configs.mount_options import parse_reload_target
 from rollbook_sidecar.configs import reload
@@ -91,7 +92,7 @@ async def test_reload_is_retried_until_it_succeeds(monkeypatch):
 
     reloader = ApplicationReloader(reload_application, lambda: done.put_nowait(len(results)))
     running = asyncio.create_task(reloader.run())
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         for left in (1, 0):
             reloader.request_reload()
             assert await done.get() == left
@@ -110,7 +111,7 @@ async def test_change_during_a_reload_triggers_another_reload():
 
     reloader = ApplicationReloader(reload_application, done.set)
     running = asyncio.create_task(reloader.run())
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         reloader.request_reload()
         await started.get()
         reloader.request_reload()
@@ -139,7 +140,7 @@ async def test_a_closed_port_is_pending_at_first_and_then_a_failure(tmp_path, mo
     reloader = ApplicationReloader(reload_application, lambda: None)
     reloader.listeners.append(lambda: reports.put_nowait((reloader.state, reloader.last_error)))
     running = asyncio.create_task(reloader.run())
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         reloader.request_reload()
         for _ in range(3):
             await attempts.get()

@@ -13,6 +13,7 @@ from tests.support.kubernetes.rollbook_processes import Sidecar, until
 from tests.support.network.ports import free_port
 from tests.support.platforms.markers import requires_proc
 from tests.support.programs.processes import RegistryProcess
+from tests.support.timeouts import LONG_TIMEOUT
 
 pytestmark = requires_proc
 
@@ -30,7 +31,7 @@ while True: signal.pause()
 async def test_the_application_follows_changes_across_restarts(tmp_path):
     http_port, session_port = free_port(), free_port()
     file, pid_file = tmp_path / "configs/app.yaml", tmp_path / "pid"
-    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(120):
+    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(LONG_TIMEOUT):
         http = await stack.enter_async_context(aiohttp.ClientSession())
 
         async def start_registry():

@@ -10,6 +10,7 @@ import sys
 
 import pytest
 from tests.support.platforms.markers import requires_proc
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_common.configs.mount_options import ReloadTarget
 from rollbook_sidecar.configs import reload
@@ -60,14 +61,14 @@ class ShellApplication:
         await self.expect_output("ready")
 
     async def expect_output(self, word):
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             assert await self.process.stdout.readline() == f"{word}\n".encode()
 
     def signal(self, change, name="HUP"):
         send_signal(ReloadTarget(signal=name, pid_file=str(self.pid_file)), self.pid_file.parent, change)
 
     async def reloads_once(self, change):
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             while not change.finished:
                 with contextlib.suppress(NotReadyError):
                     self.signal(change)

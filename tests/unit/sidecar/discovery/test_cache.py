@@ -5,6 +5,7 @@ import asyncio
 import msgspec
 import pytest
 from tests.support.programs.retained_memory import measure_retained_mib
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import events, protocol, selector
 from rollbook.errors import Problem
@@ -106,7 +107,7 @@ async def test_without_a_connection_only_the_first_lookup_waits(service, instanc
         await harness.cache.wait_for_initial_list(service("orders"))
     harness.cache._first_list_timeout = 3600.0
     with pytest.raises(Problem) as refused:
-        await asyncio.wait_for(harness.cache.wait_for_initial_list(service("orders")), 5)
+        await asyncio.wait_for(harness.cache.wait_for_initial_list(service("orders")), TIMEOUT)
     assert refused.value.code == "registry_unreachable"
     # With a connection, lookups wait again.
     harness.client.connected = True
@@ -279,7 +280,7 @@ async def test_poll_waits_for_a_change(harness, service, instance):
     await asyncio.sleep(0)
     assert not waiting.done()
     harness.client.snapshot(orders, instance(), revision="r.2")
-    assert (await asyncio.wait_for(waiting, 5)).instances == (instance(),)
+    assert (await asyncio.wait_for(waiting, TIMEOUT)).instances == (instance(),)
 
 
 async def test_poll_times_out_with_the_same_list(harness, service):
@@ -298,9 +299,9 @@ async def test_closing_ends_all_waits(harness, service):
     lookup = asyncio.create_task(harness.cache.wait_for_initial_list(service("other")))
     await asyncio.sleep(0)
     harness.cache.close()
-    assert await asyncio.wait_for(polling, 5) is cached.current_snapshot
+    assert await asyncio.wait_for(polling, TIMEOUT) is cached.current_snapshot
     with pytest.raises(Problem):
-        await asyncio.wait_for(lookup, 1)
+        await asyncio.wait_for(lookup, TIMEOUT)
 
 
 async def test_refresh_compares_every_list(harness, service):
@@ -384,7 +385,7 @@ async def test_rejected_subscription_fails_immediately(harness, service, instanc
     harness.cache.handle_client_event(events.NotListed(orders, Problem("limit_reached", "too many")))
     for waiting in (lookup, harness.cache.wait_for_initial_list(orders)):
         with pytest.raises(Problem) as refused:
-            await asyncio.wait_for(waiting, 1)
+            await asyncio.wait_for(waiting, TIMEOUT)
         assert refused.value.code == "limit_reached"
     harness.client.snapshot(orders, instance())
     assert (await harness.cache.wait_for_initial_list(orders)).current_snapshot.instances == (instance(),)

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model import Entry
 from rollbook_cli.commands import main

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import aiohttp
 import pytest
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
 from rollbook.events import Connected, Disconnected
@@ -345,7 +346,7 @@ async def test_idle_connections_do_not_block_the_hooks(harness, monkeypatch):
     )
     async with aiohttp.ClientSession(f"http://127.0.0.1:{server.port}") as client:
         waiting = asyncio.create_task(client.get("/drain/wait", headers=KEY))
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(TIMEOUT):
             while not harness.order:
                 await asyncio.sleep(0.01)
         held = []

@@ -15,6 +15,7 @@ import threading
 
 import pytest
 from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, at, connected, port_of
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
 from rollbook_sidecar.transport import http_server
@@ -60,16 +61,16 @@ def compare(proxy):
         def accept():
             peer, _ = listener.accept()
             with peer:
-                peer.settimeout(10)
+                peer.settimeout(TIMEOUT)
                 read_head(peer)
                 serve(peer)
 
         def connect(port, path):
-            with socket.create_connection(("127.0.0.1", port), timeout=10) as client:
+            with socket.create_connection(("127.0.0.1", port), timeout=TIMEOUT) as client:
                 return call(client, path)
 
         with socket.create_server(("127.0.0.1", 0)) as listener:
-            listener.settimeout(10)
+            listener.settimeout(TIMEOUT)
             direct = listener.getsockname()[1]
             async with proxy(at(direct), outlier_failures=0) as caller:
                 for place in [(direct, b"/")] + [(port_of(caller), b"/proxy/orders/")] * repeat:
@@ -120,7 +121,7 @@ async def test_upload_continues_after_an_early_success(compare, monkeypatch, buf
 
     def call(client, path):
         response = upload(client, path)
-        assert finished.acquire(timeout=10)
+        assert finished.acquire(timeout=TIMEOUT)
         return response, received.pop()
 
     await compare(accept_early, call, ((202, b""), len(UPLOAD)))
@@ -222,7 +223,7 @@ async def test_instance_half_closes_a_websocket(compare):
         data = read_to_end(client)
         client.sendall(UPLOAD)
         client.shutdown(socket.SHUT_WR)
-        return data, received.get(timeout=10)
+        return data, received.get(timeout=TIMEOUT)
 
     await compare(serve, call, (b"bye", len(UPLOAD)), repeat=2)
 
@@ -281,7 +282,7 @@ async def test_half_closed_connections_are_limited(proxy, monkeypatch):
         for client in (first, second):
             client.writer.write(GET)
             client.writer.write_eof()
-            await asyncio.wait_for(half_closed.wait(), 10)
+            await asyncio.wait_for(half_closed.wait(), TIMEOUT)
         assert await second.rest() == b""
         release.set()
         assert (await first.rest()).endswith(b"ok")
@@ -298,7 +299,7 @@ async def test_client_closes_during_an_upload(compare):
         client.sendall(
             b"PUT %b HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n" % path
         )
-        assert started.acquire(timeout=10)
+        assert started.acquire(timeout=TIMEOUT)
 
     started = threading.Semaphore(0)
     await compare(serve, call, None)

@@ -14,6 +14,7 @@ from aiohttp import web
 from tests.support.programs.file_descriptors import no_descriptors
 from tests.support.sidecar import proxy_peers
 from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, at, connected, port_of
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
 from rollbook_common.net.address_filter import AddressFilter
@@ -321,9 +322,11 @@ async def test_request_and_response_are_streamed(proxy):
         assert b"Transfer-Encoding: chunked" in await client.head()
         for word in (b"one", b"two"):
             client.writer.write(b"3;ext=1\r\n%b\r\n" % word)
-            assert await asyncio.wait_for(client.reader.readexactly(8), 5) == b"3\r\n%b\r\n" % word.upper()
+            assert (
+                await asyncio.wait_for(client.reader.readexactly(8), TIMEOUT) == b"3\r\n%b\r\n" % word.upper()
+            )
         client.writer.write(b"0\r\nX-Trailer: 1\r\n\r\n")
-        assert await asyncio.wait_for(client.reader.readexactly(5), 5) == b"0\r\n\r\n"
+        assert await asyncio.wait_for(client.reader.readexactly(5), TIMEOUT) == b"0\r\n\r\n"
         assert await client.rest() == b""
 
 
@@ -387,7 +390,7 @@ async def test_response_that_ends_with_its_connection(proxy):
         async with connected(port_of(caller)) as client:
             client.writer.write(GET)
             assert b"Transfer-Encoding: chunked" in await client.head()
-            assert await asyncio.wait_for(client.reader.readuntil(b"0\r\n\r\n"), 5) == (
+            assert await asyncio.wait_for(client.reader.readuntil(b"0\r\n\r\n"), TIMEOUT) == (
                 b"9\r\nall of it\r\n0\r\n\r\n"
             )
         async with connected(port_of(caller)) as client:
@@ -456,7 +459,7 @@ async def test_websocket(proxy):
             assert socket.protocol == "chat"
             for text in ("hello", "x" * 3_000_000):
                 await socket.send_str(text)
-                assert await socket.receive_str(timeout=10) == text.upper()
+                assert await socket.receive_str(timeout=TIMEOUT) == text.upper()
         assert socket.close_code == 1000
         async with http.get(url) as response:
             assert response.status == 400, "other requests get the instance's response"
@@ -596,7 +599,7 @@ async def test_removed_instance_finishes_its_last_request(proxy, registry):
             last = asyncio.create_task(waiting.ask(GET))
             await leaving.until(lambda: leaving.heads)
             await registry.push("orders", staying.instance)
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(TIMEOUT):
                 while (await caller.get("/services/orders"))[1]["instances"][0]["port"] != staying.port:
                     await asyncio.sleep(0.01)
             for _ in range(5):
@@ -649,7 +652,7 @@ async def test_no_request_fails_during_a_rolling_update(proxy, registry):
             old, old_instance = running.pop(0)
             await registry.push("orders", *[instance for _, instance in running])
             # A drained application receives SIGTERM shortly after all subscribers have seen its removal.
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT):
                 await wait_until_drained(old_instance)
             await old.cleanup()
         over.set()
@@ -834,7 +837,7 @@ async def test_early_response_may_pause(proxy):
         client.writer.write(GET.replace(b"GET", b"POST")[:-2] + b"Content-Length: 2\r\n\r\n")
         assert (await client.head()).startswith(b"HTTP/1.1 200")
         client.writer.write(b"hi")
-        assert await asyncio.wait_for(client.reader.readexactly(2), 10) == b"ok"
+        assert await asyncio.wait_for(client.reader.readexactly(2), TIMEOUT) == b"ok"
 
 
 async def test_stalled_request_body_does_not_count_as_a_failure(proxy):
@@ -935,7 +938,7 @@ async def test_slow_reader_pauses_the_instance_until_the_timeout(proxy, service)
             await client.head()
             await backend.until(lambda: not backend.open)
             feedback = caller.sidecar.cache.get_cached_service(service("orders")).picker.feedback
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(TIMEOUT):
                 while feedback.in_flight(backend.instance.key):
                     await asyncio.sleep(0.01)
         assert written < size / 2
@@ -948,7 +951,7 @@ async def test_grpc_is_rejected_with_a_hint(proxy):
     async with proxy() as caller:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port_of(caller)}") as channel:
             with pytest.raises(grpc.aio.AioRpcError) as refused:
-                await channel.unary_unary("/orders/Get")(b"", timeout=10)
+                await channel.unary_unary("/orders/Get")(b"", timeout=TIMEOUT)
             assert "Trying to connect an http1.x server (HTTP status 501)" in refused.value.details()
         async with connected(port_of(caller)) as client:
             head, body = await client.ask(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(9))

@@ -200,7 +200,7 @@ async def test_older_sidecar_ignores_the_split(registry, instances, free_port, e
         "--linger=0",
         PYTHONPATH=os.pathsep.join(f"{archive}/{name}" for name in packages),
     ) as sidecar:
-        await eventually(lambda: receives({"v1": 10}), 60)
+        await eventually(lambda: receives({"v1": 10}))
         await registry.push("orders", *instances)
-        await eventually(lambda: receives({"v1": 5, "v2": 5}), 60)
+        await eventually(lambda: receives({"v1": 5, "v2": 5}))
         assert [entry for entry in sidecar.log if entry["level"] == "error"] == []

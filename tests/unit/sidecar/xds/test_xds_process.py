@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 from tests.support.platforms.markers import requires_proc
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
-from tests.support.sidecar.xds_client import TIMEOUT, AdsStream, Backend, XdsChannel
+from tests.support.sidecar.xds_client import AdsStream, Backend, XdsChannel
 
 from rollbook_sidecar.xds.core.routing import name_cluster
 
@@ -38,7 +38,7 @@ async def test_xds_is_loaded_only_if_enabled_and_needs_less_than_8_mib(registry,
                     stream.request("orders")
                     await stream.receive()
             else:
-                await eventually(lambda: registry.frames, TIMEOUT)
+                await eventually(lambda: registry.frames)
             status = Path(f"/proc/{sidecar.process.pid}/status").read_text()
         assert sidecar.process.returncode == 0
         modules = [

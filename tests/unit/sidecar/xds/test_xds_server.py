@@ -8,7 +8,8 @@ import socket
 import grpc
 import pytest
 from structlog.testing import capture_logs
-from tests.support.sidecar.xds_client import CDS, LDS, TIMEOUT, AdsStream, Backend, XdsChannel
+from tests.support.sidecar.xds_client import CDS, LDS, AdsStream, Backend, XdsChannel
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -42,11 +43,6 @@ def backends():
 @pytest.fixture
 def local(instance):
     return lambda backend, **fields: instance(backend.port, ip="127.0.0.1", **fields)
-
-
-@pytest.fixture
-def until(eventually):
-    return lambda condition: eventually(condition, TIMEOUT)
 
 
 @pytest.fixture
@@ -127,9 +123,7 @@ async def test_zone_preference_applies_once_the_operator_reports_the_zone(xds, r
             assert b"east" in (await stream.receive()).SerializeToString()
 
 
-async def test_calls_to_an_unknown_service_fail_until_it_is_registered(
-    xds, registry, port, backends, local, until
-):
+async def test_calls_to_an_unknown_service_fail_until_it_is_registered(xds, registry, port, backends, local):
     async def succeeds():
         with contextlib.suppress(grpc.RpcError):
             return await channel.call()
@@ -194,7 +188,7 @@ async def test_denied_subscription_fails_calls_until_it_is_allowed(xds, registry
 @pytest.mark.usefixtures("no_ack_timeout")
 @pytest.mark.parametrize("answer", ["acknowledge", "reject", "unsubscribe", "disconnect"])
 async def test_registry_is_acknowledged_after_every_client_has_answered(
-    xds, registry, port, instance, until, acknowledged, answer
+    xds, registry, port, instance, acknowledged, answer
 ):
     await registry.push("orders", instance(1), instance(2))
     with capture_logs() as logs:
@@ -229,7 +223,7 @@ async def test_registry_is_acknowledged_after_every_client_has_answered(
 
 @pytest.mark.usefixtures("no_ack_timeout")
 async def test_change_that_does_not_affect_the_endpoints_is_not_sent(
-    xds, registry, port, instance, until, acknowledged
+    xds, registry, port, instance, acknowledged
 ):
     await registry.push("orders", instance(1))
     async with xds():
@@ -242,9 +236,7 @@ async def test_change_that_does_not_affect_the_endpoints_is_not_sent(
             await stream.synchronize()
 
 
-async def test_stuck_client_delays_only_one_update(
-    xds, registry, port, instance, until, acknowledged, monkeypatch
-):
+async def test_stuck_client_delays_only_one_update(xds, registry, port, instance, acknowledged, monkeypatch):
     monkeypatch.setattr(watches, "ACK_TIMEOUT", 0.05)
     await registry.push("orders", instance(1))
     async with xds() as caller:
@@ -266,7 +258,7 @@ async def test_stuck_client_delays_only_one_update(
 
 
 async def test_updates_are_coalesced_for_a_client_that_is_not_reading(
-    xds, registry, port, instance, until, acknowledged, monkeypatch
+    xds, registry, port, instance, acknowledged, monkeypatch
 ):
     monkeypatch.setattr(watches, "ACK_TIMEOUT", 0.05)
     many = [instance(number) for number in range(100, 2100)]
@@ -300,7 +292,7 @@ async def test_cached_endpoints_outlast_the_registry_and_a_restart(
                 await new.reaches(a, b)
 
 
-async def test_no_empty_list_is_sent_while_the_instances_are_unknown(xds, registry, port, instance, until):
+async def test_no_empty_list_is_sent_while_the_instances_are_unknown(xds, registry, port, instance):
     registry.settled = False
     async with xds(first_lookup_timeout=0):
         with AdsStream(port) as stream:
@@ -312,7 +304,7 @@ async def test_no_empty_list_is_sent_while_the_instances_are_unknown(xds, regist
 
 
 async def test_service_stays_in_the_cache_only_while_a_stream_uses_it(
-    xds, registry, port, instance, until, monkeypatch
+    xds, registry, port, instance, monkeypatch
 ):
     monkeypatch.setattr(watches, "RETRY_INTERVAL", 0.01)
     await registry.push("orders", instance(1))

@@ -3,7 +3,8 @@
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from tests.support.sidecar.xds_client import LDS, TIMEOUT, AdsStream
+from tests.support.sidecar.xds_client import LDS, AdsStream
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import protocol
 from rollbook.balance import eligible
@@ -171,7 +172,7 @@ async def test_registry_is_acknowledged_once_the_client_can_use_the_new_route(
             await check_still_waiting()
             if rejects:
                 stream.acknowledge("orders", type_url=LDS, error_detail={"message": "bad route"})
-                await eventually(is_acknowledged, TIMEOUT)
+                await eventually(is_acknowledged)
                 return
             stream.acknowledge("orders", type_url=LDS)
             await check_still_waiting()
@@ -182,7 +183,7 @@ async def test_registry_is_acknowledged_once_the_client_can_use_the_new_route(
             assert await stream.receive_routes() == {"orders": FIVE_PERCENT}
             await check_still_waiting()
             stream.acknowledge("orders", type_url=LDS)
-            await eventually(is_acknowledged, TIMEOUT)
+            await eventually(is_acknowledged)
 
             # When the canary drains, its cluster still serves the calls that use the previous route.
             await push(5, V1)
@@ -191,4 +192,4 @@ async def test_registry_is_acknowledged_once_the_client_can_use_the_new_route(
             assert await stream.receive_endpoints() == (CANARY, [1])
             await check_still_waiting()
             stream.request("orders")
-            await eventually(is_acknowledged, TIMEOUT)
+            await eventually(is_acknowledged)

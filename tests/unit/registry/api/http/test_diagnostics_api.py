@@ -7,7 +7,7 @@ import time
 
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook_registry.naming.model.merge import MergeRule
@@ -48,14 +48,14 @@ async def disagreements(registry):
     return body["disagreements"]
 
 
-async def wait_for_drift(registry, kind, timeout=10.0):
+async def wait_for_drift(registry, kind, timeout=TIMEOUT):
     async with asyncio.timeout(timeout):
         while not (found := [d for d in await disagreements(registry) if d["kind"] == kind]):
             await asyncio.sleep(0.02)
     return found
 
 
-async def wait_for_no_drift(registry, kind, timeout=10.0):
+async def wait_for_no_drift(registry, kind, timeout=TIMEOUT):
     async with asyncio.timeout(timeout):
         while any(d["kind"] == kind for d in await disagreements(registry)):
             await asyncio.sleep(0.02)

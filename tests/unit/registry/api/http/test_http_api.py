@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -111,7 +111,7 @@ async def test_long_poll_returns_when_the_list_changes(registry):
     )
     await until(lambda: registry.core.subscriptions._watchers)
     await registry.request("POST", INSTANCES, json=BODY)
-    _, changed, _ = await asyncio.wait_for(poll, 10)
+    _, changed, _ = await asyncio.wait_for(poll, TIMEOUT)
     assert len(changed["instances"]) == 1
     # A request with an outdated revision or with wait=0 returns immediately.
     assert (await registry.request("GET", "/services/orders?wait=30s&revision=old"))[0] == 200

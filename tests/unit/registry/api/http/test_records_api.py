@@ -9,7 +9,7 @@ import sqlite3
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model import EntryRef
@@ -174,7 +174,7 @@ async def test_an_instance_is_unhealthy_while_it_does_not_listen(registry, appli
     service = registry.catalog.get_service(ORDERS)
 
     async def wait_for_rule(rule):
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(TIMEOUT):
             while await get_merge_rules(registry, key) != [rule, "verdict"]:
                 await asyncio.sleep(0.02)
 

@@ -10,8 +10,8 @@ import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.nacos.http_client import Nacos
 from tests.support.registry.logins import start_with_users
-from tests.support.registry.servers import until
 from tests.support.storage.record_exports import encode_export, parse_export
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.model.configs import make_config_key
 from rollbook_registry.auth.api_server_client import ApiServerClient
@@ -167,7 +167,7 @@ async def test_role_change_applies_to_new_requests_and_pending_long_polls(regist
     subscriptions = registry.server.configs.subscriptions
     await until(lambda: subscriptions.count)
     await registry.request("DELETE", "/roles/a", headers=login())
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         assert (await poll)["code"] == "forbidden"
     assert (await registry.problem("GET", url, headers=ann))["code"] == "forbidden"
 
@@ -191,7 +191,7 @@ async def test_sdk_receives_config_updates_only_while_it_has_read_access(registr
         await publish(b"a: 2")
         assert config.value == {"a": 1}
         await registry.request("PUT", "/roles/a", json=READERS, headers=login())
-        await until(lambda: config.value == {"a": 2}, 30)
+        await until(lambda: config.value == {"a": 2})
         assert config.problem is None
 
 

@@ -12,7 +12,7 @@ from tests.support.nacos.http_client import JAVA, Nacos
 from tests.support.network.raw_clients import fill
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import check_ip

@@ -9,7 +9,7 @@ import json
 import pytest
 from tests.support.nacos.http_client import JAVA, Nacos
 from tests.support.registry.catalog import ORDERS
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook_registry.api.nacos.udp import MAX_ACK_BYTES, NacosUdpCodec, supports_udp_push
 

@@ -8,7 +8,7 @@ import pytest
 from tests.support.nacos.grpc_client import connected
 from tests.support.nacos.http_client import Nacos
 from tests.support.registry.catalog import ORDERS
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.errors import over_limit
 from rollbook_registry.api.nacos.grpc import client_state

@@ -9,6 +9,7 @@ import structlog
 from tests.support.network.websocket_frames import Connection, Transport, encode_client_frame
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import make_api_context
+from tests.support.timeouts import TIMEOUT
 
 from rollbook import protocol
 from rollbook_registry.api.sessions import connections
@@ -197,7 +198,7 @@ async def test_session_checks_continue_after_a_failure(harness, monkeypatch):
     monkeypatch.setattr(harness.sessions, "_check_interval", 0.001)
     monkeypatch.setattr(harness.sessions, "close_unresponsive", check_sessions)
     running = asyncio.create_task(harness.sessions.run_session_checks())
-    await asyncio.wait_for(checked.wait(), 10)
+    await asyncio.wait_for(checked.wait(), TIMEOUT)
     running.cancel()
 
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from tests.support.network.websocket_frames import UPGRADE
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model.digest import compute_list_digest, format_digest
@@ -494,7 +494,7 @@ async def test_a_silent_session_is_closed_as_idle(start):
     speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry())
-    message = await speaker.ws.receive(timeout=10)
+    message = await speaker.ws.receive(timeout=TIMEOUT)
     assert (message.type, message.data, message.extra) == (aiohttp.WSMsgType.CLOSE, 4002, "idle")
     await until(lambda: registry.catalog.get_lease("a").holder is None)
     assert len(registry.server.sessions._timers) == 0
@@ -507,8 +507,8 @@ async def test_a_registry_that_stops_sends_goodbye(start, tmp_path):
     stopping = asyncio.create_task(registry.server.__aexit__(None, None, None))
     goodbye = await speaker.hear(protocol.Goodbye)
     assert goodbye.reason == "the registry is stopping"
-    assert (await speaker.ws.receive(timeout=10)).type is aiohttp.WSMsgType.CLOSE
-    await asyncio.wait_for(stopping, 10)
+    assert (await speaker.ws.receive(timeout=TIMEOUT)).type is aiohttp.WSMsgType.CLOSE
+    await asyncio.wait_for(stopping, TIMEOUT)
 
 
 @pytest.mark.slow
@@ -516,7 +516,7 @@ async def test_client_that_reconnects_during_shutdown_gets_503(start, connect):
     registry = await start()
     slow = await connect(registry.server.session_port)
     await slow.say(UPGRADE)
-    await asyncio.wait_for(slow.reader.readuntil(b"\r\n\r\n"), 10)
+    await asyncio.wait_for(slow.reader.readuntil(b"\r\n\r\n"), TIMEOUT)
     speaker = await registry.open_raw_session()
     await speaker.ask(protocol.Ping())
     # Shutdown waits for the slow client, which never responds to the close frame.
@@ -528,7 +528,7 @@ async def test_client_that_reconnects_during_shutdown_gets_503(start, connect):
         problem, _ = await back.problem()
         assert (problem["code"], problem["status"]) == ("not_ready", 503)
     slow.writer.close()
-    await asyncio.wait_for(stopping, 10)
+    await asyncio.wait_for(stopping, TIMEOUT)
     assert len(registry.server.sessions) == 0
 
 

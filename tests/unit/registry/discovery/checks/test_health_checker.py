@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model import Entry
 from rollbook.model.records import Check

@@ -9,7 +9,7 @@ import time
 
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.model.records import Check, PersistentInstance
 from rollbook_registry.app.settings import RegistrySettings

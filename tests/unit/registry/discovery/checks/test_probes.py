@@ -15,7 +15,7 @@ from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 from tests.support.platforms.markers import OTHER_LOOPBACK, requires_self_connections
 from tests.support.programs.file_descriptors import no_descriptors
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.net.http_probe import MAX_INTERIM_RESPONSES

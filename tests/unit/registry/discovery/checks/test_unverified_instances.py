@@ -5,6 +5,7 @@ import asyncio
 import msgspec
 import pytest
 from tests.support.registry.catalog import SimulatedCatalog
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.client import Client
 from rollbook.model import Entry
@@ -17,12 +18,6 @@ from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeR
 @pytest.fixture
 def fast_refresh(monkeypatch):
     monkeypatch.setattr(module, "REFRESH_INTERVAL", 0.05)
-
-
-async def until(condition, seconds=60.0):
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 def entry(port, **more):
@@ -51,7 +46,7 @@ async def test_an_unreachable_instance_is_unhealthy_until_an_operator_returns(st
         operator.put(entry(port), entry(late), entry(9), entry(10, beats_required=True))
         await until(lambda: {i.port: i.healthy for i in seen.instances} == {port: True, late: True, 9: True})
         await operator.aclose(release=False)
-        await asyncio.wait_for(requested.wait(), 60)
+        await asyncio.wait_for(requested.wait(), TIMEOUT)
         ending.close()
         await until(lambda: {i.port: i.healthy for i in seen.instances} == {port: True, late: False, 9: True})
         assert all(i.unconfirmed for i in seen.instances)

@@ -13,7 +13,7 @@ from tests.support.console.shop_data import lose_service
 from tests.support.programs.processes import RegistryProcess
 from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model.records import PersistentInstance
@@ -68,7 +68,7 @@ async def test_outages_and_dismissals_survive_a_kill_and_a_clean_restart(tmp_pat
     async with RegistryProcess(tmp_path) as process:
         for service in ("payments", "retired"):
             await process.request("POST", f"/services/{service}/instances", body | {"metadata": SHORT_LIVED})
-        await until(lambda: len(process.find_log_events("service_down")) == 2, timeout=60)
+        await until(lambda: len(process.find_log_events("service_down")) == 2)
         expected = [outage for outage in await fetch_outages() if outage["service"] == "payments"]
         assert (await process.request("DELETE", "/outages/retired"))[0] == 204
         process.kill()
@@ -194,7 +194,7 @@ async def test_a_dismissal_waits_for_the_disk_only_until_the_timeout(start, monk
     registry.server.outage_file._timeout = 0.05
     try:
         lose_service(registry, "orders")
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT):
             assert (await registry.request("DELETE", "/outages/orders"))[0] == 204
     finally:
         disk_responds.set()

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import timeouts
 from rollbook.errors import Problem

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 from tests.support.nacos.grpc_client import connected, ports
 from tests.support.registry.replaceable_registry import replaceable_registry
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook.errors import Problem
 from rollbook.model import Entry
@@ -50,7 +50,7 @@ async def crash(pods):
     """Replace the registry with one that loads a recent periodic copy instead of the final copy."""
     for service in ("first-marker", "second-marker"):
         await pods.register(1, service=service)
-        await until(lambda: service.encode() in read_copy(pods), timeout=60)  # noqa: B023
+        await until(lambda: service.encode() in read_copy(pods))  # noqa: B023
     before_crash = pods.secret
     await pods.stop()
     pods.secret = before_crash
@@ -173,7 +173,7 @@ async def test_the_provider_baseline_of_an_older_registry_is_ignored_and_deleted
     await pods.stop()
     pods.secret["providers.json.xz"] = base64.b64encode(lzma.compress(b"{}")).decode()
     assert registered_ports(await pods.replace()) == {1}
-    await until(lambda: "providers.json.xz" not in pods.secret, timeout=60)
+    await until(lambda: "providers.json.xz" not in pods.secret)
 
 
 async def test_a_restored_instance_stays_until_its_timeout_although_its_peers_have_returned(pods):
@@ -185,7 +185,7 @@ async def test_a_restored_instance_stays_until_its_timeout_although_its_peers_ha
     restored_at = registry.catalog.leases.by_id[next(iter(registry.catalog.leases.by_id))].last_heartbeat
     async with connected(registry.server.grpc_port) as peer:
         await peer.register(2, ip="127.0.0.1")
-        await until(lambda: 1 not in registered_ports(registry), timeout=60)
+        await until(lambda: 1 not in registered_ports(registry))
     assert registry.core.now() >= restored_at + 3
 
 
@@ -205,7 +205,7 @@ async def test_changes_between_two_periodic_saves_are_saved_only_at_shutdown(pod
     monkeypatch.setattr(secret_copy, "SAVE_INTERVAL", 600)
     final_copy = pods.secret["snapshot.xz"]
     registry = await pods.replace()
-    await until(lambda: pods.secret["snapshot.xz"] != final_copy, timeout=60)
+    await until(lambda: pods.secret["snapshot.xz"] != final_copy)
     first_copy = dict(pods.secret)
     async with connected(registry.server.grpc_port) as provider:
         await provider.register(2, ip="127.0.0.1")
@@ -217,7 +217,7 @@ async def test_changes_between_two_periodic_saves_are_saved_only_at_shutdown(pod
 
 
 async def test_the_copy_tells_an_older_registry_whether_it_was_saved_at_shutdown(pods):
-    await until(lambda: pods.secret, timeout=60)
+    await until(lambda: pods.secret)
     assert base64.b64decode(pods.secret["incomplete-services.json"]) == b"null"
     await pods.stop()
     assert base64.b64decode(pods.secret["incomplete-services.json"]) == b"[]"
@@ -232,7 +232,7 @@ async def test_an_http_client_has_extra_time_only_until_it_returns(pods, has_vol
         settings |= {"data_dir": pods.registry.server.settings.data_dir, "snapshot_secret": ""}
     catalog = (await pods.replace(**settings)).catalog
     await pods.register(1, service="missing")
-    await until(lambda: not catalog.get_service(MISSING).healthy, timeout=60)
+    await until(lambda: not catalog.get_service(MISSING).healthy)
     assert catalog.get_service(ORDERS).healthy == 1
 
 

@@ -20,6 +20,7 @@ from tests.support.programs.killed_writers import (
     save_and_remove,
 )
 from tests.support.registry.catalog import a_ref, an_entry
+from tests.support.timeouts import TIMEOUT
 
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.files import durable_files
@@ -232,11 +233,11 @@ async def test_without_changes_nothing_is_saved(start_harness, monkeypatch):
     monkeypatch.setattr(harness.snapshots, "save_snapshot", counted)
     running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
     harness.register("a", 1)
-    await asyncio.wait_for(saves.get(), 5)
+    await asyncio.wait_for(saves.get(), TIMEOUT)
     await asyncio.sleep(0.1)
     assert saves.empty()
     harness.deregister("a", 1)
-    await asyncio.wait_for(saves.get(), 5)
+    await asyncio.wait_for(saves.get(), TIMEOUT)
     running.cancel()
 
 
@@ -253,7 +254,7 @@ async def test_a_change_is_saved_long_before_the_interval_is_over(start_harness,
     harness = await start_harness(interval=3600)
     running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
     harness.register("a", 1)
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(TIMEOUT):
         while SnapshotEvent.SAVED not in harness.recorded_events:
             await asyncio.sleep(0.01)
     running.cancel()
@@ -435,7 +436,7 @@ async def test_a_hanging_disk_does_not_stop_the_registry(start_harness, tmp_path
     harness.register("a", 1, 2, 3)
     assert await harness.snapshots.save_snapshot()
     disk_responds, write = threading.Event(), os.write
-    monkeypatch.setattr(os, "write", lambda *arguments: disk_responds.wait(20) and write(*arguments))
+    monkeypatch.setattr(os, "write", lambda *arguments: disk_responds.wait(TIMEOUT) and write(*arguments))
     harness.deregister("a", 1)
     harness.deregister("a", 2)
     assert harness.recorded_events.count(SnapshotEvent.JOURNAL_FAILED) == 2
@@ -455,7 +456,7 @@ async def test_failed_journal_write_triggers_an_immediate_snapshot(start_harness
     disk["failing"] = False
     assert on_disk(tmp_path) == [("a", 1), ("a", 2)]
     running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         while harness.recorded_events.count(SnapshotEvent.SAVED) < 2:
             await asyncio.sleep(0.01)
     running.cancel()
@@ -514,7 +515,7 @@ async def test_periodic_saving_survives_an_unexpected_exception(start_harness, m
     harness.snapshots._leases = wrong
     running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
     harness.register("a", 1)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         while SnapshotEvent.SAVED not in harness.recorded_events:
             await asyncio.sleep(0.01)
     running.cancel()

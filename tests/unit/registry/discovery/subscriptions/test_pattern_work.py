@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.registry.catalog import an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.patterns import Pattern

@@ -12,12 +12,12 @@ import sys
 
 import pytest
 import structlog.testing
-from tests.support.registry.servers import until
 from tests.support.storage import etcd_cluster
 from tests.support.storage.backup_sites import BackupSite, make_content, publish, run_doctor
 from tests.support.storage.encryption_keys import OLD, write_keys
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 from tests.support.storage.record_exports import encode_export, parse_export
+from tests.support.timeouts import until
 
 from rollbook.model.configs import make_config_key
 from rollbook.model.limits import MAX_CONFIG_BYTES
@@ -211,7 +211,6 @@ def save(path, records):
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(300)
 async def test_every_configuration_is_readable_after_a_kill_at_a_random_point(site, tmp_path):
     await kill_imports(site, tmp_path, rounds=2 if site.etcd else 4)  # The fake etcd is slow at this size.
 
@@ -298,7 +297,7 @@ async def test_a_registry_keeps_its_records_until_an_import_into_a_lost_etcd_has
             await until(lambda: store.failure and store.state is StoreState.LAST_KNOWN)
             assert len(registry.server.configs.catalog) == len(contents)
             await site.run("import", "--replace", f"--input={backup}")
-            await until(lambda: store.state is StoreState.CURRENT, 60)
+            await until(lambda: store.state is StoreState.CURRENT)
             assert len(registry.server.configs.catalog) == len(contents)
         assert await site.export() == backup.read_bytes()
 

@@ -17,9 +17,9 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 from tests.support.storage.record_exports import parse_export
+from tests.support.timeouts import until
 
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreState
@@ -565,7 +565,7 @@ async def test_a_copy_that_does_not_fit_next_to_the_moved_database_is_given_up(s
         await store.write_batch([KeyChange("a", b"1")])
         moved.unlink()
         (site.directory / "ballast.db").unlink()
-        await until(lambda: store.copy_failure is None, timeout=60)
+        await until(lambda: store.copy_failure is None)
     assert summarize_database(site.copy).records == len(LARGE_RECORDS) + 1
 
 

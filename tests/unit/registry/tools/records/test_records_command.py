@@ -19,9 +19,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.network.ports import free_port
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import starter, until
+from tests.support.registry.servers import starter
 from tests.support.storage.fake_etcd import ScriptedEtcd
 from tests.support.storage.record_exports import encode_export, parse_export
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook_registry.record_kinds import RECORD_CODEC
@@ -310,10 +311,10 @@ def server():
     ready, stop = threading.Event(), threading.Event()
     thread = threading.Thread(target=lambda: asyncio.run(server.serve(ready, stop)))
     thread.start()
-    assert ready.wait(10)
+    assert ready.wait(TIMEOUT)
     yield server
     stop.set()
-    thread.join(10)
+    thread.join(TIMEOUT)
     assert not thread.is_alive()
 
 
@@ -548,7 +549,7 @@ async def test_reset_password_takes_effect_in_a_running_registry(start, server, 
     assert "such as ann, root" in await reset("rot", "a-new-password", 1)
     assert (await registry.request("GET", "/users", token=old))[0] == 200
     await reset("root", "a-new-password\r\n", 0)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         while (await registry.request("GET", "/users", token=old))[0] != 401:
             pass
     new = (await logins.log_in("root", "a-new-password", peer="127.0.0.1")).access_token

@@ -52,7 +52,6 @@ async def open_file(file, *lines):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.thorough
 async def test_a_killed_rewrite_loses_nothing_and_can_be_repeated(tmp_path):
     file, rng, kills = tmp_path / "rulings.db", random.Random(64), 0

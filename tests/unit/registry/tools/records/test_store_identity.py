@@ -12,9 +12,9 @@ import structlog.testing
 from click.testing import CliRunner
 from tests.support.nacos.grpc_client import RawGrpcClient
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import until
 from tests.support.storage.backup_sites import BackupSite, publish, run_doctor, site
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import LONG_TIMEOUT, until
 
 from rollbook_registry.app import empty_store_guard
 from rollbook_registry.backups.files import find_newest_good, list_backups
@@ -153,7 +153,7 @@ async def test_a_new_installation_needs_no_extra_step_and_has_no_identity_until_
     for _ in range(2):
         async with site.registry(backup_dir=site.backups) as registry:
             assert await find_reason(registry) is None
-            await until(site.list_backups, 120)
+            await until(site.list_backups, LONG_TIMEOUT)
         assert b"installation" not in await site.export("--force")
         lose_store(site, keeps_directory=True)
 

@@ -18,7 +18,7 @@ from tests.support.nacos.grpc_client import (
     encode_nacos_message,
 )
 from tests.support.network.raw_clients import read_metric_value
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook_common.grpc.http2 import DEFAULT_WINDOW
 from rollbook_registry.transport.core import incomplete_grpc_messages

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.support.nacos.grpc_client import RawGrpcClient, connected, encode_nacos_message, ports
 from tests.support.nacos.http_client import AccessCountingDict
 from tests.support.registry.catalog import ORDERS
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.api.nacos.grpc.client_state import PushId
@@ -622,7 +622,7 @@ async def test_barrier_waits_for_acknowledgments(registry, connect):
     await raw.ask("HealthCheckRequest")
     assert not passed.is_set()
     await raw.acknowledge(push["requestId"])
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         await passed.wait()
 
 

@@ -8,7 +8,7 @@ import grpc
 import pytest
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.catalog import ORDERS
-from tests.support.registry.servers import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook_registry.api.nacos.grpc import stream_table
 
@@ -91,7 +91,7 @@ async def test_a_stopping_replica_serves_a_java_client_until_it_has_moved_to_a_p
         await asyncio.sleep(2.5)  # No event marks the absence of a timeout.
         assert (await client.subscribe())[0] == "SubscribeServiceResponse"
         assert not draining.done()
-    await asyncio.wait_for(draining, 5)
+    await asyncio.wait_for(draining, TIMEOUT)
     assert count_instances(registry) == 1
 
 

@@ -14,8 +14,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.support.nacos.grpc_client import TIMEOUT, RawGrpcClient, connected
+from tests.support.nacos.grpc_client import RawGrpcClient, connected
 from tests.support.platforms.markers import requires_proc
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
@@ -89,7 +90,7 @@ async def run(tmp_path):
             stderr=asyncio.subprocess.PIPE,
         )
         processes.append(process)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT):
             return process, json.loads(await process.stderr.readline())
 
     yield run

@@ -9,7 +9,7 @@ import pytest
 from tests.support.nacos.grpc_client import RawGrpcClient, connected, ports
 from tests.support.network.certificates import Authority
 from tests.support.network.raw_clients import read_metric_value
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
 LOOPS = ("asyncio", "uvloop")

@@ -7,7 +7,7 @@ import json
 import pytest
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth.core.role_records import RoleChange, RoleRecord, ServiceGrant

@@ -7,6 +7,7 @@ import asyncio
 import grpc
 import pytest
 from tests.support.nacos.grpc_client import RawGrpcClient, an_instance, connected, encode_nacos_message, ports
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
@@ -78,7 +79,7 @@ async def test_only_one_of_two_clients_that_start_together_is_admitted(registry,
     raw = RawGrpcClient(registry.server.grpc_port)
     assert (await raw.ask("ServerCheckRequest"))[0] == "ServerCheckResponse"
     second = asyncio.create_task(raw.ask("ServerCheckRequest"))
-    await asyncio.wait_for(is_waiting.wait(), 30)
+    await asyncio.wait_for(is_waiting.wait(), TIMEOUT)
     await raw.set_up(clientVersion=JAVA)
     wait_is_over.set()
     with pytest.raises(grpc.aio.AioRpcError, match="needs TCP forwarding"):

@@ -10,7 +10,7 @@ import pytest
 from tests.support.nacos.http_client import JAVA, TEXT, AccessCountingDict, Nacos
 from tests.support.network.raw_clients import HEALTH
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.registry.servers import until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
