@@ -30,6 +30,7 @@ SUBJECTS: Final = {
         "store",
         "encryption",
         "commands",
+        "calls",
         "silence",
         "catalog_size",
         "collector",
