@@ -4,6 +4,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+PYTEST := $(BIN)/pytest --durations=10
 # Each worker runs its own registry and Nacos clients, and is idle most of the time.
 SDK_WORKERS ?= 4
 # The quick tests are CPU-bound, and every worker has to collect all of them, so use one worker per core. The
@@ -52,7 +53,7 @@ demo: $(VENV)/.demo ## Run a registry, two instances and a caller locally (DEMO_
 	@$(BIN)/python -m demo
 
 test: $(VENV)/.dev ## Run the quick unit tests and a local end-to-end test; requires only Python
-	@$(BIN)/pytest tests/main_job tests/unit -n $(QUICK_WORKERS) --dist worksteal -m "not slow and not thorough"
+	@$(PYTEST) tests/main_job tests/unit -n $(QUICK_WORKERS) --dist worksteal -m "not slow and not thorough"
 
 test-pythons: $(PYTHONS:%=build/python-%/bin/python) ## Run `make test` on the oldest and newest Python (PYTHONS="3.12 3.13"); requires micromamba
 	@set -e; for version in $(PYTHONS); do \
@@ -65,54 +66,54 @@ test-macos: ## Run `make test` on Linux under a simulation of the restrictions o
 	  PYTHONPATH="$(CURDIR)/tests/support/network/at_start:$(PYTHONPATH)"
 
 test-slow: $(VENV)/.dev ## Run the tests that `make test` omits because they start processes or wait for timeouts
-	@$(BIN)/pytest tests/main_job tests/unit -n $(SLOW_WORKERS) --dist worksteal -m "slow and not thorough"
+	@$(PYTEST) tests/main_job tests/unit -n $(SLOW_WORKERS) --dist worksteal -m "slow and not thorough"
 
 test-console: $(VENV)/.dev docs ## Test the console and the manual in a browser (install one with tests/console/install-chromium.sh)
-	@$(BIN)/pytest tests/console -n $(QUICK_WORKERS) --dist worksteal
+	@$(PYTEST) tests/console -n $(QUICK_WORKERS) --dist worksteal
 
 # The cluster tests mostly wait, so the tests that only render the chart run beside them at a low priority.
 test-cluster: $(VENV)/.dev ## Test the chart on a real Kubernetes cluster (ROLLBOOK_CLUSTER=auto|kind|testbed|kubeconfig)
 	@mkdir -p build
-	@nice -n 19 $(BIN)/pytest tests/cluster/test_chart_*.py -m "not thorough" >build/chart-tests.log 2>&1 & charts=$$!; \
-	  $(BIN)/pytest tests/cluster -m "not thorough" --ignore-glob='*/test_chart_*.py' || { kill $$charts 2>/dev/null; exit 1; }; \
+	@nice -n 19 $(PYTEST) tests/cluster/test_chart_*.py -m "not thorough" >build/chart-tests.log 2>&1 & charts=$$!; \
+	  $(PYTEST) tests/cluster -m "not thorough" --ignore-glob='*/test_chart_*.py' || { kill $$charts 2>/dev/null; exit 1; }; \
 	  status=0; wait $$charts || status=$$?; cat build/chart-tests.log; exit $$status
 
 test-upgrade: $(VENV)/.dev ## Upgrade three replicas from the previous version under load, and roll them back
-	@$(BIN)/pytest tests/cluster/test_rolling_upgrade.py
+	@$(PYTEST) tests/cluster/test_rolling_upgrade.py
 
 test-sdks: $(VENV)/.dev ## Test the official Nacos clients (Python, Node.js, Go, Java) against a registry
-	@$(BIN)/pytest tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m "not thorough"
+	@$(PYTEST) tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m "not thorough"
 
 test-interop: $(VENV)/.dev build/coredns/bin/coredns ## Test SQL imports and DNS with MariaDB, glibc, BIND, CoreDNS, HAProxy and nginx; requires root and micromamba
 	@tests/interop/install-tools.sh
-	@$(BIN)/pytest tests/interop
+	@$(PYTEST) tests/interop
 
 test-containers: $(VENV)/.dev ## Test the standalone image with Docker Compose and Podman; requires root, Go and micromamba
-	@$(BIN)/pytest tests/containers
+	@$(PYTEST) tests/containers
 
 test-guarantees: $(VENV)/.dev ## Check the consistency guarantees in short, seeded runs with faults; requires root and Go
 	@tests/replicas/install-tools.sh
 	@PYTHONPATH=tests/simulation $(BIN)/python -m simulation 1 --count 150
-	@ROLLBOOK_REPLICAS_SEED=$(or $(ROLLBOOK_REPLICAS_SEED),1) $(BIN)/pytest -s \
+	@ROLLBOOK_REPLICAS_SEED=$(or $(ROLLBOOK_REPLICAS_SEED),1) $(PYTEST) -s \
 	  tests/replicas/test_history_checker.py tests/replicas/test_guarantees.py
 
 test-thorough: $(VENV)/.dev ## Run the unit and client tests that are too slow for every change
-	@$(BIN)/pytest tests/main_job tests/unit -n $(QUICK_WORKERS) --dist worksteal -m thorough
-	@$(BIN)/pytest tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m thorough
+	@$(PYTEST) tests/main_job tests/unit -n $(QUICK_WORKERS) --dist worksteal -m thorough
+	@$(PYTEST) tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m thorough
 
 test-simulation: $(VENV)/.dev ## Test replication under simulated faults
-	@$(BIN)/pytest tests/simulation
+	@$(PYTEST) tests/simulation
 
 test-integration: $(VENV)/.dev ## Test one registry with Prometheus, a fuzzer, SIGKILL and hostile clients; requires Helm and Go
-	@$(BIN)/pytest tests/integration tests/robustness -m "not privileged"
+	@$(PYTEST) tests/integration tests/robustness -m "not privileged"
 
 test-privileged: $(VENV)/.dev ## Run the replica tests and other tests that need root; see docs/development/testing.md
 	@tests/replicas/install-tools.sh
-	@$(BIN)/pytest tests/integration tests/robustness -m privileged
-	@$(BIN)/pytest tests/replicas
+	@$(PYTEST) tests/integration tests/robustness -m privileged
+	@$(PYTEST) tests/replicas
 
 test-cluster-all: $(VENV)/.dev ## Run all cluster tests, including those that are too slow for every change
-	@$(BIN)/pytest tests/cluster
+	@$(PYTEST) tests/cluster
 
 # The suites run one at a time, because most are sensitive to timing. The cluster tests install Helm, which the
 # integration tests also need.
@@ -122,7 +123,7 @@ test-all: ## Run every suite, including simulations and fault injection; takes a
 	  test-interop test-simulation test-containers test-cluster-all test-integration test-privileged test-faults
 
 test-faults: $(VENV)/.dev ## Inject random faults into three replicas (FAULT_SECONDS=600, ROLLBOOK_REPLICAS_SEED=...)
-	@ROLLBOOK_REPLICAS_SECONDS=$(FAULT_SECONDS) $(BIN)/pytest tests/replicas -m chance -s
+	@ROLLBOOK_REPLICAS_SECONDS=$(FAULT_SECONDS) $(PYTEST) tests/replicas -m chance -s
 
 sdks: $(VENV)/.dev ## Build the Nacos clients ahead of time
 	@$(BIN)/python -m sdks

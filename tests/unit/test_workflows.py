@@ -59,7 +59,8 @@ def test_ci_and_the_nightly_suites_run_on_debian_12():
 
 
 def test_the_workflows_run_every_target_of_the_local_checks_and_of_test_all():
-    local = re.findall(r"^make (\S+)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    local = re.findall(r"^stage \S+ make (\w\S*)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    assert "test-cluster" in local
     platforms = JOBS["platforms"].values()
     run_by_workflows = {
         *TARGETS,
