@@ -19,6 +19,8 @@ from rollbook_common.program.health_server import serve_app
 from rollbook_operator.webhook.admission_review import WebhookMetrics, create_webhook_app
 from scenes.release import CHART
 
+pytestmark = pytest.mark.thorough
+
 CLAIM = "persistentvolumeclaim/rollbook-backups"
 TEMPLATES = {"backups-persistentvolumeclaim.yaml", "backups-service.yaml"}
 
@@ -130,9 +132,6 @@ async def test_an_expanded_claim_allows_rollbacks_and_a_larger_value(release, cl
     await asyncio.to_thread(scenario)
 
 
-@pytest.mark.parametrize(
-    "release", ["helm3", pytest.param("helm", marks=pytest.mark.thorough)], indirect=True
-)
 def test_disabling_backups_and_upgrading_an_expanded_claim_need_no_webhook(release):
     release.install()
     release.upgrade()

@@ -102,6 +102,7 @@ def test_a_config_map_becomes_a_file_in_a_pod(stage):
         )
 
 
+@pytest.mark.thorough
 def test_published_config_is_namespace_scoped_and_owned_by_its_config_map(stage, kubectl, registry):
     name = f"{stage.namespace}.yaml"
     url = f"http://{registry.address}/configs/{name}?namespace={stage.namespace}"
@@ -197,6 +198,7 @@ def test_config_ownership_changes_only_by_explicit_transfer(stage, kubectl, regi
         kubectl("delete", "namespace", preview.namespace, "--wait=false")
 
 
+@pytest.mark.thorough
 @every_size
 def test_a_configuration_can_be_changed_released_gradually_rolled_back_and_deleted(registry, size):
     path = f"/configs/lifecycle-{size}.yaml"
@@ -218,6 +220,7 @@ def test_a_configuration_can_be_changed_released_gradually_rolled_back_and_delet
     assert registry.request("GET", path)[0] == 404
 
 
+@pytest.mark.thorough
 def test_changes_of_every_size_reach_files_and_localhost_in_a_pod(registry, stage):
     """One file is published through the API, and the other through a ConfigMap."""
     direct, mapped = f"{stage.namespace}-direct.yaml", f"{stage.namespace}.yaml"
@@ -239,6 +242,7 @@ def test_changes_of_every_size_reach_files_and_localhost_in_a_pod(registry, stag
         assert (status, md5(content)) == (200, wanted[0])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["python", "java1"], ids=["grpc", "http"])
 async def test_nacos_clients_publish_and_receive_changes_of_every_size(registry, tmp_path, kind):
     name = f"{kind}.yaml"
@@ -252,6 +256,7 @@ async def test_nacos_clients_publish_and_receive_changes_of_every_size(registry,
                 assert md5(await asyncio.to_thread(registry.call, "GET", f"/configs/{name}")) == md5(content)
 
 
+@pytest.mark.thorough
 def test_configurations_of_every_size_survive_a_restore_and_a_new_registry_pod(registry, kubectl):
     contents = {f"/configs/durable-{size}.yaml": yaml_of_size(size, 1) for size in SIZES.values()}
     for path, content in contents.items():
@@ -287,6 +292,7 @@ def environment(cluster, tmp_path):
     }
 
 
+@pytest.mark.thorough
 async def test_the_commands_in_helms_notes_work(registry, helm, environment):
     registry.call("PUT", "/services/from-the-notes/settings", "{}")
     notes = helm("get", "notes", "rollbook", f"--namespace={RELEASE_NAMESPACE}")
@@ -314,6 +320,7 @@ async def test_the_commands_in_helms_notes_work(registry, helm, environment):
                 assert await terminal.process.wait() == 0
 
 
+@pytest.mark.thorough
 async def test_a_sidecar_outside_the_cluster_can_use_only_the_services_in_its_role(
     registry, stage, environment, tmp_path
 ):
@@ -384,6 +391,7 @@ def test_pods_behind_a_mesh_proxy_start_and_drain(registry, stage, kubectl):
     assert failed_requests(stage, callers) == []
 
 
+@pytest.mark.thorough
 def test_the_operator_pod_imports_sql_from_a_pipe(registry, kubectl):
     script = (
         "INSERT INTO config_info (data_id, group_id, tenant_id, content) "

@@ -34,7 +34,7 @@ from scenes.release import CHART, RELEASE_NAMESPACE, ROOT, installed, upgrade
 from scenes.stage import SCRIPTS, Stage, wait_until
 from sdks import Sdk, entry
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(900)]
 
 ANNOTATION = "rollbook.io/endpoints-from"
 MANAGED_BY = "endpointslice.kubernetes.io/managed-by"
@@ -203,7 +203,6 @@ async def test_the_api_server_accepts_the_slices_of_a_large_mixed_service(
     await wait_for(lambda: services.slices("orders"), [])
 
 
-@pytest.mark.thorough
 async def test_a_burst_of_changes_causes_few_writes(control_cluster, monkeypatch):
     monkeypatch.setenv("KUBECONFIG", str(control_cluster.kubeconfig))
     result = await endpoint_slices.run(Options(rounds=1))
@@ -285,7 +284,6 @@ def caller(registry, kubectl, namespace):
     return Caller(kubectl, namespace)
 
 
-@pytest.mark.thorough
 async def test_a_pod_reaches_nacos_providers_through_a_cluster_ip_and_dns(
     registry, services, caller, node_address, start_provider, tmp_path
 ):
@@ -324,7 +322,6 @@ async def test_a_pod_reaches_nacos_providers_through_a_cluster_ip_and_dns(
         assert services.ready("orders-direct") == [(node_address, second)]
 
 
-@pytest.mark.thorough
 async def test_slices_outlast_an_operator_restart_and_a_registry_outage(
     registry, services, caller, kubectl, node_address, start_provider, tmp_path
 ):
@@ -427,7 +424,6 @@ def comparison(registry, kubectl, services, namespace):
     return Comparison(kubectl, services, namespace)
 
 
-@pytest.mark.thorough
 def test_no_requests_fail_in_rollouts_during_an_outage_and_initial_sync(
     registry, comparison, kubectl, namespace
 ):
@@ -445,7 +441,6 @@ def test_no_requests_fail_in_rollouts_during_an_outage_and_initial_sync(
     comparison.assert_no_call_failed()
 
 
-@pytest.mark.thorough
 def test_no_requests_fail_during_a_rollout_behind_traefik(cluster, comparison, namespace, node_address):
     traefik = testbed.Testbed().traefik()
     paths = [
@@ -473,7 +468,6 @@ def test_no_requests_fail_during_a_rollout_behind_traefik(cluster, comparison, n
             process.kill()
 
 
-@pytest.mark.thorough
 async def test_the_command_in_the_event_deletes_leftover_slices(cluster, comparison, services):
     def list_managers():
         found = services.kubectl.json("get", "endpointslices", "-l", "kubernetes.io/service-name=selected")
@@ -493,7 +487,6 @@ async def test_the_command_in_the_event_deletes_leftover_slices(cluster, compari
     await wait_for(lambda: [item["endpoints"] or [] for item in services.slices("selected")], [[]])
 
 
-@pytest.mark.thorough
 async def test_the_charts_restrictions_admit_the_sample_application(registry, services, helm, namespace):
     limits = f"--set=endpointSlices.namespaces={{{namespace}}},endpointSlices.networks={{10.244.0.0/16}}"
     upgrade(helm, "--reuse-values", limits)

@@ -111,6 +111,7 @@ def test_an_annotation_disables_and_enables_a_running_pod(stage, kubectl):
         assert not any(seen.instances.get(copied) for seen in stage.seen("caller")), profile
 
 
+@pytest.mark.thorough
 def test_pod_with_custom_name_servers_is_registered(stage, kubectl):
     stage.orders("orders", replicas=1)
     # No DNS server listens on this address.
@@ -240,7 +241,9 @@ def _assert_unlisted_before_term(stage, victims, sinks, callers):
             assert ip not in before[-1].instances, f"{caller} still lists {ip} when its application gets TERM"
 
 
-@pytest.mark.parametrize("way", ["delete", "drain", pytest.param("roll", marks=pytest.mark.thorough)])
+@pytest.mark.parametrize(
+    "way", ["drain", *(pytest.param(way, marks=pytest.mark.thorough) for way in ("delete", "roll"))]
+)
 def test_callers_drop_a_pod_before_its_application_receives_sigterm(stage, kubectl, way):
     service = f"orders-{way}"
     stage.orders(service, replicas=2)
@@ -292,6 +295,7 @@ def test_single_replica_rolling_update_always_has_a_healthy_instance(stage, kube
     assert all(any(s.instances.values()) for s in states), [s.instances for s in states]
 
 
+@pytest.mark.thorough
 def test_requests_from_other_pods_and_deleted_pods_are_rejected(stage, kubectl):
     stage.orders("orders", replicas=2)
     stage.caller("caller", "orders")
@@ -343,6 +347,7 @@ def test_requests_from_other_pods_and_deleted_pods_are_rejected(stage, kubectl):
     assert ip not in stage.last("caller")
 
 
+@pytest.mark.thorough
 def test_instances_and_their_health_survive_a_registry_crash(stage, kubectl):
     stage.orders("orders", replicas=3)
     stage.caller("caller", "orders")

@@ -15,7 +15,7 @@ from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import stream_logs, wait_until
 from sdks import Sdk, entry
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough]
 
 GRPC, HTTP = "python", "node"
 
@@ -65,7 +65,7 @@ async def test_nacos_clients_list_pods_and_drop_a_pod_before_sigterm(stage, kube
             assert ip not in {host["ip"] for host in before[-1].hosts}, client.name
 
 
-@pytest.mark.parametrize("kind", [GRPC, pytest.param(HTTP, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("kind", [GRPC, HTTP])
 async def test_a_pods_sidecar_sees_a_nacos_clients_registration_and_removal(stage, connect, kind):
     service = f"carts-{kind}"
     # Nacos 1.x clients can shorten their timeouts through instance metadata.

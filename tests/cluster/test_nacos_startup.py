@@ -29,7 +29,7 @@ from scenes.release import CHART, RELEASE_NAMESPACE, installed, stopped
 from scenes.stage import IMAGE, Stage, wait_until
 from scenes.volumes import volumes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 SPRING = {NACOS_CLIENT: "spring"}
 REGISTRY = "statefulset/rollbook-registry"
@@ -150,8 +150,8 @@ class Application:
     ("build", "mode"),
     [
         ("actuator-2023", "import"),
-        pytest.param("actuator-2021", "bootstrap", marks=pytest.mark.thorough),
-        pytest.param(OLD_BUILD, "bootstrap", marks=pytest.mark.thorough),
+        ("actuator-2021", "bootstrap"),
+        (OLD_BUILD, "bootstrap"),
     ],
 )
 def test_application_serves_its_real_setting_or_is_reported(build, mode, shop, release, cluster, tmp_path):
@@ -205,7 +205,6 @@ def test_application_serves_its_real_setting_or_is_reported(build, mode, shop, r
         assert not is_reported(across)
 
 
-@pytest.mark.thorough
 def test_probes_pass_while_the_registry_does_not_respond(shop, release, cluster, tmp_path):
     publish_real_setting(shop)
     with java_files(cluster, tmp_path, "actuator-2023") as files:
@@ -222,7 +221,6 @@ def test_probes_pass_while_the_registry_does_not_respond(shop, release, cluster,
         assert running.find_container()["restartCount"] == 0
 
 
-@pytest.mark.thorough
 def test_a_rollout_fails_no_call_if_only_an_exporter_has_a_probe(shop, cluster, tmp_path):
     exporter = {
         "name": "exporter",
@@ -239,7 +237,6 @@ def test_a_rollout_fails_no_call_if_only_an_exporter_has_a_probe(shop, cluster, 
     assert not load.problems()
 
 
-@pytest.mark.thorough
 def test_the_shutdown_wait_of_spring_fits_in_the_default_grace_period(shop, release, cluster, tmp_path):
     """Spring Cloud Alibaba 2025 waits ten seconds after the drain, even if the drain has timed out."""
 

@@ -24,7 +24,7 @@ from sdks.client_process import Sdk
 from sdks.frameworks import NACOS_TIMEOUTS, USER_PASSWORD
 from sdks.registry_process import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(900)]
 
 SHOP = "production-shop"
 SECRET_CONFIG = "password: only-for-the-shop"
@@ -55,7 +55,7 @@ def third_party_definitions(kubectl, group, **scopes):
 # --- preflight checks ---
 
 
-@pytest.fixture(params=["helm", pytest.param("helm3", marks=pytest.mark.thorough)])
+@pytest.fixture(params=["helm", "helm3"])
 def rejection(request, control_cluster, helm, namespace):
     """Return a function that dry-runs an installation and returns Helm's error, or an empty string."""
     program = type(helm)(control_cluster, request.param)
@@ -168,7 +168,7 @@ class Installation:
         return {instance["ip"] for instance in found["instances"]}
 
 
-@pytest.fixture(scope="module", params=["single", pytest.param("replicated", marks=pytest.mark.thorough)])
+@pytest.fixture(scope="module", params=["single", "replicated"])
 def production(request, cluster, images, kubectl, helm, tmp_path_factory):
     """Follow the README's first two steps, with the values of its fourth step."""
     monitoring = "--set=registry.serviceMonitor.enabled=true,sidecar.podMonitor.enabled=true"

@@ -178,6 +178,7 @@ def test_published_chart_installs_the_images_of_its_release(shell, oci_registry,
         uninstall(helm)
 
 
+@pytest.mark.thorough
 def test_wheel_from_the_source_distribution_is_complete_and_works_in_an_empty_environment(tmp_path):
     build = [sys.executable, "-m", "hatchling", "build", f"--directory={tmp_path}", "--target"]
     run([*build, "sdist"], cwd=ROOT)

@@ -9,7 +9,7 @@ import pytest
 from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough]
 
 
 def resource(kind, name, **spec):

@@ -17,7 +17,7 @@ from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import SCRIPTS, wait_until
 from sdks import BUILDS, MissingError, Sdk
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 SERVICE = "split-orders"
 STABLE, CANARY = f"{SERVICE}-v1", f"{SERVICE}-v2"
@@ -145,7 +145,6 @@ def java(rollbook, kubectl, tmp_path):
     return Sdk("java", f"{pod['status']['podIP']}:8848", tmp_path / "java")
 
 
-@pytest.mark.thorough
 async def test_every_caller_follows_a_canary_release(files, java, stage, kubectl):
     callers = Callers(stage)
 
@@ -195,7 +194,6 @@ async def test_every_caller_follows_a_canary_release(files, java, stage, kubectl
         assert not any(status["restartCount"] for status in pod["status"]["containerStatuses"])
 
 
-@pytest.mark.thorough
 def test_a_split_survives_the_loss_of_the_registry_while_the_operator_is_down(stage, kubectl):
     service = "split-stock"  # The previous test's policy may still exist, and would conflict with this one.
     instances = f"{REGISTRY}/nacos/v1/ns/instance"

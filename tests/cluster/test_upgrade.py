@@ -15,7 +15,7 @@ from scenes.stage import Stage, wait_until
 from scenes.upgrades import ALICE, ORDERS, STORED, build_revision, fetch_stored, image_tags, store_data
 
 # The timeout includes building the previous release's images.
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 PREVIOUS_RELEASE = LATEST_RELEASE or "7a3431ea"
 
@@ -26,7 +26,7 @@ def previous_chart(cluster, images, tmp_path_factory):
     return build_revision(cluster, PREVIOUS_RELEASE, tmp_path_factory.mktemp("previous-release"))
 
 
-@pytest.fixture(params=[pytest.param(3, marks=pytest.mark.thorough), 4], ids="helm{}".format)
+@pytest.fixture(params=[3, 4], ids="helm{}".format)
 def helm(request, cluster):
     """Helm 3, which patches objects on the client side, and Helm 4, which uses server-side apply."""
     helm = Helm(cluster, "helm3" if request.param == 3 else "helm")
