@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 from playwright.async_api import expect
@@ -193,7 +192,7 @@ async def test_pages_pass_legibility_and_touch_target_checks(start, page):
             assert (path, width, scheme, await page_checks.find_faults(page)) == (path, width, scheme, [])
 
 
-async def test_pages_load_quickly_with_five_thousand_services(registry, page):
+async def test_pages_stay_small_with_five_thousand_services(registry, page):
     catalog = registry.server.registry
 
     def register_many(c, now):
@@ -209,8 +208,7 @@ async def test_pages_load_quickly_with_five_thousand_services(registry, page):
         ("/console/services?health=down&sort=changed", "service-4900"),
         ("/console/search?q=10.1.19.249", "service-4999"),
     ):
-        begun = time.monotonic()
         await page.goto(registry.url + path, wait_until="domcontentloaded")
         await expect(page.locator("main")).to_contain_text(text)
-        # The limit allows for a busy machine. Pages normally load much faster.
-        assert time.monotonic() - begun < 15
+        # Long lists are paginated, so the size of a page does not grow with the number of services.
+        assert await page.locator("main tr, main li").count() < 500

@@ -1,7 +1,7 @@
 """No request may stall a registry at its default limits for over 100 ms, or add over 64 MiB to its memory.
 
-Run with ``-s`` to see the cost of every case. The stall is allowed four times its budget, because even CPU
-time varies that much on a slow, shared machine.
+Run with ``-s`` to see the cost of every case. The stall is allowed four times its budget, because a single
+measurement of CPU time can vary that much.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 A request should not block the registry's event loop for much more than 100 ms or allocate much more than
 64 MiB. This budget never justifies a custom parser. Put a cheap guard in front of a library, and skip
-optional work for extreme input. Even CPU time varies on a shared machine, so a test fails only if a pause is
-several times longer than the budget.
+optional work for extreme input. The tests scale the budget by the machine's current speed, and fail only if a
+pause is several times longer.
 
 A new route, Nacos call, gRPC request, or session message needs a case in this table, or an entry in
 ``MEASURED_ELSEWHERE``. No test detects a missing case for a console page, so remember to add one. In a name,
@@ -29,6 +29,7 @@ from urllib.parse import urlencode
 
 import msgspec
 from tests.support.nacos.grpc_client import connected
+from tests.support.programs.cpu_time import measure_slowdown
 from tests.support.registry.request_costs import MIB
 from tests.support.timeouts import LONG_TIMEOUT
 
@@ -75,7 +76,8 @@ class Case:
         print(report)
         if not re.search(self.expected, outcomes[0], re.DOTALL):
             return f"{report}: expected {self.expected!r}, got {outcomes[0][:300]!r}"
-        is_exceeded = cost.stall_ms > MAX_STALL_MS * margin or cost.added_mib > MAX_ADDED_MIB + CLIENT_MIB
+        max_stall_ms = MAX_STALL_MS * margin * measure_slowdown()
+        is_exceeded = cost.stall_ms > max_stall_ms or cost.added_mib > MAX_ADDED_MIB + CLIENT_MIB
         return report if is_exceeded else None
 
 

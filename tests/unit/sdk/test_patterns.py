@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import fnmatch
-import time
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.programs.cpu_time import assert_linear_time
 
 from rollbook import patterns
 from rollbook.errors import Problem
@@ -37,12 +37,13 @@ def test_other_characters_match_themselves(pattern, text, expected):
     assert matches_wildcards(pattern, text) is expected
 
 
-def test_pathological_patterns_match_quickly():
-    began = time.process_time()
-    assert not matches_wildcards("*a" * 256, "a" * 511 + "b")
-    assert not matches_wildcards("*" + "ab*" * 170, "a" * 512)
+def test_pathological_patterns_match_in_linear_time():
     # An equivalent regular expression would backtrack catastrophically.
-    assert time.process_time() - began < 1.0
+    def match(length):
+        assert not matches_wildcards("*a" * (length // 2), "a" * (length - 1) + "b")
+        assert not matches_wildcards("*" + "ab*" * (length // 3), "a" * length)
+
+    assert_linear_time(match, 512)
 
 
 def test_pattern_matches_one_namespace_and_matching_groups():

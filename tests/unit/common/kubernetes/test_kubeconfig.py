@@ -6,7 +6,6 @@ import base64
 import json
 import os
 import ssl
-import time
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from tests.support.configs.content_samples import ALIAS_BOMB, COLLIDING_KEYS
 from tests.support.network.certificates import Authority
+from tests.support.programs.cpu_time import assert_linear_time
 
 from rollbook_common.kubernetes.kubeconfig import read_kubeconfig
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
@@ -211,11 +211,12 @@ def test_expensive_kubeconfig_is_rejected(write, text, limit):
 
 
 def test_the_password_in_a_long_proxy_url_is_hidden_in_linear_time(write):
-    file = write(make_config(cluster={"proxy-url": "socks5://ann:p@ss@" + "a" * 150_000}))
-    start = time.process_time()
-    with pytest.raises(LookupError, match=r"socks5://\*\*\*@aaa"):
-        read_kubeconfig(str(file))
-    assert time.process_time() - start < 3
+    def read(length):
+        file = write(make_config(cluster={"proxy-url": "socks5://ann:p@ss@" + "a" * length}))
+        with pytest.raises(LookupError, match=r"socks5://\*\*\*@aaa"):
+            read_kubeconfig(str(file))
+
+    assert_linear_time(read, 150_000)
 
 
 def test_missing_kubeconfig_is_explained(tmp_path):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-import time
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.programs.cpu_time import assert_linear_time
 
 from rollbook_common.settings import parsing
 from rollbook_common.settings.parsing import parse_boolean, parse_duration, parse_integer, parse_number
@@ -61,10 +61,11 @@ def test_invalid_duration_error_shows_the_accepted_form(text):
 
 
 def test_a_duration_with_many_spaces_is_rejected_without_backtracking():
-    start = time.process_time()
-    with pytest.raises(ValueError, match="a duration such as"):
-        parse_duration("1d" + " " * 300 + "x")
-    assert time.process_time() - start < 1
+    def parse(spaces):
+        with pytest.raises(ValueError, match="a duration such as"):
+            parse_duration("1d" + " " * spaces + "x")
+
+    assert_linear_time(parse, 320)
 
 
 @given(st.integers(0, 10**9), st.sampled_from(["ms", "s", "m", "h", "d"]))

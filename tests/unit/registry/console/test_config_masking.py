@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import html
 import re
-import time
 from unittest.mock import Mock
 
 import pytest
+from tests.support.programs.cpu_time import assert_linear_time
 
 from rollbook_common.configs import secret_masking as masking
 from rollbook_common.configs.secret_masking import MASK, mask_secrets
@@ -184,9 +184,10 @@ def test_highlighting_falls_back_to_plain_text(monkeypatch):
     "unit", ["key", "pwd: #", 'pwd":["\\', "://a:", "<pwd>", "<pwd a", "<!--\n", "pwd:\n "]
 )
 @pytest.mark.parametrize("kind", ["yaml", "json", "xml"])
-def test_repetitive_content_takes_bounded_time(kind, unit):
-    content = (unit * (2**20 // len(unit))).encode()
-    start = time.thread_time()
-    mask_secrets(content, kind)
-    highlight_lines(content[:MAX_HIGHLIGHTED_BYTES], kind)
-    assert time.thread_time() - start < 10
+def test_repetitive_content_takes_linear_time(kind, unit):
+    def render(size):
+        content = (unit * (size // len(unit))).encode()
+        mask_secrets(content, kind)
+        highlight_lines(content[: MAX_HIGHLIGHTED_BYTES * size // 2**20], kind)
+
+    assert_linear_time(render, 2**20)

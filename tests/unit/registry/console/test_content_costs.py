@@ -21,6 +21,7 @@ import pytest
 from tests.support.configs.content_samples import EXPENSIVE, fill
 from tests.support.console.html_client import visitor
 from tests.support.platforms.markers import requires_proc
+from tests.support.programs.cpu_time import measure_slowdown
 from tests.support.programs.processes import RegistryProcess
 
 pytestmark = [
@@ -70,7 +71,7 @@ class Meter:
             stall, added = await probe, self._read_mib("VmHWM") - before
             print(f"{label}: stalled for {stall * 1000:.0f} ms and added {added:.0f} MiB")
             assert added <= max_added_mib, label
-            if stall <= MAX_STALL:
+            if stall <= MAX_STALL * measure_slowdown():
                 return result
         pytest.fail(f"{label} stalled the event loop for {stall:.2f} s")
 

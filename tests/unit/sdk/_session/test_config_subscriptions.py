@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 from rich.pretty import pretty_repr
+from tests.support.programs.cpu_time import assert_linear_time
 
 from rollbook import events, protocol
 from rollbook._last_valid_config import ParsedValue
@@ -190,10 +189,11 @@ def test_parse_errors_include_the_position_but_not_the_content(format_, text, po
 
 
 @pytest.mark.slow
-def test_many_continuation_lines_are_parsed_quickly():
-    start = time.process_time()
-    value = parse_config_value("k=" + "a\\\n" * 340_000, "properties")
-    assert (len(value["k"]), time.process_time() - start < 4) == (340_000, True)
+def test_many_continuation_lines_are_parsed_in_linear_time():
+    def parse(lines):
+        assert len(parse_config_value("k=" + "a\\\n" * lines, "properties")["k"]) == lines
+
+    assert_linear_time(parse, 340_000)
 
 
 def make_version(number, text):
