@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import pytest
 import pytest_asyncio
+from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters import (
     Cluster,
@@ -279,7 +280,7 @@ def namespace(request: pytest.FixtureRequest, kubectl: Kubectl) -> Iterator[str]
         # Delete the namespace first so that controllers cannot recreate pods. Wait only for the pods, because
         # the namespace takes another 5 seconds to disappear.
         kubectl("delete", "namespace", name, "--wait=false")
-        kubectl("delete", "pods", "--all", "--grace-period=1", "--timeout=60s", namespace=name)
+        kubectl("delete", "pods", "--all", "--grace-period=1", f"--timeout={LONG_TIMEOUT}s", namespace=name)
     except ClusterError as error:
         report_progress(f"namespace {name} could not be deleted: {error}")
 
@@ -292,7 +293,7 @@ def definitions(kubectl):
         yield
         return
     kubectl("apply", "-f", str(CHART / "files/crds"))
-    kubectl("wait", "--for=condition=Established", "--timeout=60s", CRD, *names)
+    kubectl("wait", "--for=condition=Established", f"--timeout={LONG_TIMEOUT}s", CRD, *names)
     yield
     kubectl("delete", CRD, *names, "--ignore-not-found")
 

@@ -11,7 +11,7 @@ import urllib.request
 
 import pytest
 from tests.support.network.certificates import Authority
-from tests.support.timeouts import LONG_TIMEOUT
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from scenes.config_center import InstalledRegistry
 from scenes.release import RELEASE_NAMESPACE, installed, upgrade
@@ -19,6 +19,9 @@ from scenes.stage import POD_SECURITY, SECURITY, Stage, stream_logs, wait_until
 from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+
+PROMPTLY = 30
+"""Less than a kubelet's periodic sync, so a wait this short shows that the operator caused the update."""
 
 PASSWORD = "password-of-the-remote-side"
 BRIDGE = "deployment/rollbook-bridge"
@@ -66,7 +69,11 @@ class RemoteRegistry:
             {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": service},
         )
         stage.kubectl(
-            "wait", "--for=condition=Ready", "pod/nacos", "--timeout=120s", namespace=stage.namespace
+            "wait",
+            "--for=condition=Ready",
+            "pod/nacos",
+            f"--timeout={LONG_TIMEOUT}s",
+            namespace=stage.namespace,
         )
         (self.ip,) = stage.ips("nacos")
 
@@ -74,7 +81,7 @@ class RemoteRegistry:
         request = urllib.request.Request(
             f"http://{self.ip}:8848{path}", body and body.encode(), method=method
         )
-        with urllib.request.urlopen(request, timeout=LONG_TIMEOUT) as response:
+        with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
             return response.read().decode()
 
     def register(self, service):
@@ -301,9 +308,11 @@ def test_bridge_follows_a_change_of_ca(install, stage, remote, release, authorit
 
     # The registry still serves the old certificate, so new bridge pods need the previous CA.
     file = ("exec", BRIDGE, "--", "cat", "/etc/rollbook/tls/ca.crt")
-    wait_until(lambda: successor.pem.strip() in release(*file), what="the bridge has the new CA")
+    wait_until(
+        lambda: successor.pem.strip() in release(*file), what="the bridge has the new CA", seconds=PROMPTLY
+    )
     release("rollout", "restart", BRIDGE)
-    release("rollout", "status", BRIDGE, "--timeout=120s")
+    release("rollout", "status", BRIDGE, f"--timeout={LONG_TIMEOUT}s")
     remote.call("PUT", "/configs/app.yaml", "pool: 20\n")
     wait_for_config(stage, "pool: 20\n")
 

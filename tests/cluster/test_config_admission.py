@@ -6,6 +6,7 @@ import contextlib
 import json
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters.tools import CommandError
 from scenes.config_center import config_center
@@ -40,11 +41,18 @@ def stage(release, kubectl, namespace):
 def webhook_down(release):
     release("scale", "deployment/rollbook-webhook", "--replicas=0")
     try:
-        release("wait", "--for=delete", "pods", "-l", "app.kubernetes.io/component=webhook", "--timeout=50s")
+        release(
+            "wait",
+            "--for=delete",
+            "pods",
+            "-l",
+            "app.kubernetes.io/component=webhook",
+            f"--timeout={LONG_TIMEOUT}s",
+        )
         yield
     finally:
         release("scale", "deployment/rollbook-webhook", "--replicas=1")
-        release("rollout", "status", "deployment/rollbook-webhook", "--timeout=120s", timeout=130)
+        release("rollout", "status", "deployment/rollbook-webhook", f"--timeout={LONG_TIMEOUT}s")
 
 
 def make_pod(annotations, name="probe", labels=None, **spec):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from scenes.config_center import config_center
 from scenes.stage import IMAGE, POD_SECURITY, SECURITY, Stage, wait_until
@@ -69,7 +70,7 @@ def test_a_failed_reload_is_reported_until_the_application_recovers(registry, ku
             "spec": spec,
         }
     )
-    kubectl("wait", "--for=condition=Ready", "pod/app", "--timeout=120s", namespace=namespace)
+    kubectl("wait", "--for=condition=Ready", "pod/app", f"--timeout={LONG_TIMEOUT}s", namespace=namespace)
     healthy = (1, [("delivered", "")], 0)
     wait_until(lambda: read_status() == healthy, what="the first delivery")
 

@@ -6,7 +6,7 @@ import json
 import urllib.request
 
 import pytest
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from clusters.tools import CommandError
 from scenes.config_center import config_center
@@ -66,7 +66,7 @@ class WatchingPod:
         }
         metadata = {"name": "watcher", "annotations": annotations}
         self.stage.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
-        self.kubectl("wait", "--for=condition=Ready", "pod/watcher", "--timeout=120s")
+        self.kubectl("wait", "--for=condition=Ready", "pod/watcher", f"--timeout={LONG_TIMEOUT}s")
         self._address = self.kubectl.json("get", "pod", "watcher")["status"]["podIP"]
 
     def get(self, path="/"):

@@ -17,7 +17,7 @@ import pytest
 from tests.support.network.ports import free_port
 from tests.support.programs.doc_examples import blocks, commands
 from tests.support.programs.terminal import TerminalProcess
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from clusters.tools import CommandError, run, tool_env
 from scenes.callers import failed_requests, start_traffic
@@ -330,7 +330,7 @@ async def test_a_sidecar_outside_the_cluster_can_use_only_the_services_in_its_ro
         if "credentials" in block.text
     )
     login = f"echo {PASSWORD} | rollbook login {registry.address} -u nacos --password-file -"
-    run(["bash", "-ec", f"{login}\n{preparation}"], cwd=tmp_path, env=environment, timeout=120)
+    run(["bash", "-ec", f"{login}\n{preparation}"], cwd=tmp_path, env=environment, timeout=LONG_TIMEOUT)
     stage.orders("orders", replicas=1)
     stage.caller("caller", "billing")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from scenes.callers import count_successes, failed_requests
 from scenes.stage import wait_until
@@ -27,7 +28,14 @@ def test_no_requests_fail_while_a_service_is_renamed(stage, kubectl):
         patch = {"spec": {"template": {"metadata": {"annotations": annotations}}}}
         kubectl("-n", stage.namespace, "patch", "deployment/orders", "--type=merge", "-p", json.dumps(patch))
         stage.wait_for_rollout("orders")
-        kubectl("-n", stage.namespace, "wait", "--for=delete", *(f"pod/{n}" for n in old), "--timeout=120s")
+        kubectl(
+            "-n",
+            stage.namespace,
+            "wait",
+            "--for=delete",
+            *(f"pod/{n}" for n in old),
+            f"--timeout={LONG_TIMEOUT}s",
+        )
 
     def health(service):
         _, found = stage.request("new", f"http://127.0.0.1:8849/services/{service}")

@@ -10,6 +10,7 @@ import signal
 import time
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from rollbook_registry.discovery.snapshots.core.snapshot_format import decode_snapshot
 from scenes.release import RELEASE_NAMESPACE
@@ -64,7 +65,7 @@ def test_annotated_pods_are_discoverable_through_another_pods_sidecar(stage, kub
 
 
 def test_the_installed_release_passes_helm_test(rollbook, helm):
-    assert "Succeeded" in helm("test", "rollbook", namespace=RELEASE_NAMESPACE, timeout=120)
+    assert "Succeeded" in helm("test", "rollbook", namespace=RELEASE_NAMESPACE, timeout=LONG_TIMEOUT)
 
 
 @pytest.mark.thorough
@@ -73,7 +74,9 @@ def test_a_jobs_sidecar_is_ready_first_and_does_not_keep_the_job_running(stage, 
     stage.wait_for_rollout("orders")
     asking = "import urllib.request as u; print(u.urlopen('http://localhost:8849/services/orders').read().decode())"
     stage.job("once", asking)
-    kubectl("-n", stage.namespace, "wait", "--for=condition=Complete", "job/once", "--timeout=60s")
+    kubectl(
+        "-n", stage.namespace, "wait", "--for=condition=Complete", "job/once", f"--timeout={LONG_TIMEOUT}s"
+    )
     (answer,) = stage.lines("job/once")
     assert {i["ip"] for i in answer["instances"]} == stage.ips("orders")
 
@@ -105,7 +108,7 @@ def test_an_annotation_disables_and_enables_a_running_pod(stage, kubectl):
             *in_namespace, "debug", name, f"--copy-to={copy}", f"--profile={profile}", f"--image={IMAGE}",
             "--image-pull-policy=Never", "--", "sleep", "600",
         )  # fmt: skip
-        kubectl(*in_namespace, "wait", "--for=condition=Ready", f"pod/{copy}", "--timeout=120s")
+        kubectl(*in_namespace, "wait", "--for=condition=Ready", f"pod/{copy}", f"--timeout={LONG_TIMEOUT}s")
         time.sleep(HEARTBEAT_INTERVAL + 1)
         copied = kubectl.json(*in_namespace, "get", "pod", copy)["status"]["podIP"]
         assert not any(seen.instances.get(copied) for seen in stage.seen("caller")), profile
@@ -265,7 +268,11 @@ def test_callers_drop_a_pod_before_its_application_receives_sigterm(stage, kubec
             node = victims[0]["spec"]["nodeName"]
             try:
                 kubectl(
-                    "drain", node, f"--pod-selector=app={service}", "--ignore-daemonsets", "--timeout=90s"
+                    "drain",
+                    node,
+                    f"--pod-selector=app={service}",
+                    "--ignore-daemonsets",
+                    f"--timeout={LONG_TIMEOUT}s",
                 )
             finally:
                 kubectl("uncordon", node)
@@ -369,7 +376,12 @@ def test_instances_and_their_health_survive_a_registry_crash(stage, kubectl):
     assert status == 200
     assert len(answer["instances"]) == 3, "the sidecar should serve cached instances"
     kubectl(
-        "-n", RELEASE_NAMESPACE, "wait", "--for=condition=Ready", "pod/rollbook-registry-0", "--timeout=90s"
+        "-n",
+        RELEASE_NAMESPACE,
+        "wait",
+        "--for=condition=Ready",
+        "pod/rollbook-registry-0",
+        f"--timeout={LONG_TIMEOUT}s",
     )
     wait_until(lambda: _staleness(stage, since)[-1:] == [False], what="it has reconnected")
     # Instances cannot be removed until the initial sync completes, which takes one removal timeout.
@@ -421,12 +433,19 @@ def test_a_pod_created_during_a_webhook_outage_is_registered_without_a_sidecar(s
         stage.wait_for_rollout("orders")
     finally:
         kubectl("-n", RELEASE_NAMESPACE, "scale", "deployment/rollbook-webhook", "--replicas=2")
-        kubectl("-n", RELEASE_NAMESPACE, "rollout", "status", "deployment/rollbook-webhook", "--timeout=120s")
+        kubectl(
+            "-n",
+            RELEASE_NAMESPACE,
+            "rollout",
+            "status",
+            "deployment/rollbook-webhook",
+            f"--timeout={LONG_TIMEOUT}s",
+        )
     (pod,) = stage.pods("orders")
     assert not pod["spec"].get("initContainers"), "it has no sidecar"
     ip = pod["status"]["podIP"]
     stage.wait_for_instances("caller", lambda seen: seen == {ip: True}, "a healthy instance", 30)
     name = pod["metadata"]["name"]
     kubectl("-n", stage.namespace, "delete", "deployment", "orders", "--wait=true")
-    kubectl("-n", stage.namespace, "wait", "--for=delete", f"pod/{name}", "--timeout=60s")
+    kubectl("-n", stage.namespace, "wait", "--for=delete", f"pod/{name}", f"--timeout={LONG_TIMEOUT}s")
     stage.wait_for_instances("caller", lambda seen: ip not in seen, "the instance removed", 30)

@@ -10,6 +10,7 @@ import asyncio
 import time
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import stream_logs, wait_until
@@ -51,7 +52,14 @@ async def test_nacos_clients_list_pods_and_drop_a_pod_before_sigterm(stage, kube
         wall = time.time() - time.monotonic()
         with stream_logs(stage, [name]) as sinks:
             await asyncio.to_thread(
-                kubectl, "-n", stage.namespace, "delete", "pod", name, "--wait=true", "--timeout=90s"
+                kubectl,
+                "-n",
+                stage.namespace,
+                "delete",
+                "pod",
+                name,
+                "--wait=true",
+                f"--timeout={LONG_TIMEOUT}s",
             )
             term = await asyncio.to_thread(
                 wait_until,

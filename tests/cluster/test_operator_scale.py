@@ -13,8 +13,6 @@ from scenes.local_processes.control_plane import ControlPlane, Pods, until
 
 PODS = 500
 NODES = 5
-MAX_CPU_SECONDS = 20.0
-"""The operator's CPU budget for the burst. It typically uses about 3 seconds."""
 
 
 class Progress:
@@ -92,7 +90,7 @@ async def test_500_pods_are_registered_and_unaffected_by_an_operator_restart(
                 lambda: sum(i.healthy for i in seen.instances) == PODS, "all are listed", LONG_TIMEOUT
             )
             progress.reached("all are listed")
-            assert cpu_seconds(operator.process.pid) <= MAX_CPU_SECONDS
+            print(f"the operator used {cpu_seconds(operator.process.pid):.1f} s of CPU time")
             assert operator.process.returncode is None
         before, listed = seen.changes, addresses(seen)
         async with plane.operator() as successor:

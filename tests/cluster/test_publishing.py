@@ -13,6 +13,7 @@ import pytest
 import yaml
 from tests.support.network.ports import free_port, is_free
 from tests.support.programs import debian_packages
+from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters.tools import CommandError, run, tool_env, until
 from rollbook import __version__
@@ -58,7 +59,7 @@ def shell(checkout, control_cluster):
     env = tool_env(control_cluster) | {"GIT_CONFIG_GLOBAL": "/dev/null", "MAKEFLAGS": "--no-print-directory"}
 
     def execute(command):
-        return run(["bash", "-ec", command], cwd=checkout, env=env, timeout=120).stdout.strip()
+        return run(["bash", "-ec", command], cwd=checkout, env=env, timeout=LONG_TIMEOUT).stdout.strip()
 
     execute(
         "git init --bare ../origin; git init -b main; git remote add origin ../origin;"

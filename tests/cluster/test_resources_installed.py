@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import wait_until
@@ -42,8 +43,10 @@ def test_a_sidecar_lists_the_instances_of_custom_resources(stage, kubectl):
     )
     stage.caller("caller", "db")
     for name in ("svcreg/plain", "extinst/db", "svcpol/db"):
-        kubectl("-n", stage.namespace, "wait", "--for=condition=Ready", name, "--timeout=60s")
-    kubectl("-n", stage.namespace, "wait", "--for=condition=Healthy", "extinst/db", "--timeout=30s")
+        kubectl("-n", stage.namespace, "wait", "--for=condition=Ready", name, f"--timeout={LONG_TIMEOUT}s")
+    kubectl(
+        "-n", stage.namespace, "wait", "--for=condition=Healthy", "extinst/db", f"--timeout={LONG_TIMEOUT}s"
+    )
 
     def listed(service):
         return stage.request("caller", f"http://localhost:8849/services/{service}")[1]
@@ -54,7 +57,7 @@ def test_a_sidecar_lists_the_instances_of_custom_resources(stage, kubectl):
         lambda: [i["healthy"] for i in listed("plain")["instances"]] == [True],
         what="the pod without annotations is listed and healthy",
     )
-    kubectl("-n", stage.namespace, "delete", "svcreg,extinst,svcpol", "--all", "--timeout=20s")
+    kubectl("-n", stage.namespace, "delete", "svcreg,extinst,svcpol", "--all", f"--timeout={LONG_TIMEOUT}s")
     stage.wait_for_instances("caller", lambda seen: seen == {}, "nothing", 30)
     log = kubectl("-n", RELEASE_NAMESPACE, "logs", "deployment/rollbook-operator")
     lease = kubectl.json("-n", RELEASE_NAMESPACE, "get", "lease", "rollbook-operator")

@@ -11,7 +11,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 from click.testing import CliRunner
 from tests.support.programs.terminal import TerminalProcess
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from clusters.tools import run, tool_env
 from rollbook_cli.commands import main
@@ -170,7 +170,7 @@ async def test_pods_without_instances_are_judged_by_kubernetes_and_ctrl_c_reache
         c.replace("< orders.yaml", "").replace("orders.yaml", fleet.config) for c in commands
     )
     environment = tool_env(cluster)
-    run(["bash", "-c", propose], input="pool: 2", env=environment, timeout=120)
+    run(["bash", "-c", propose], input="pool: 2", env=environment, timeout=LONG_TIMEOUT)
     async with TerminalProcess("bash", "-c", f"exec {roll_out}", columns=200, **environment) as terminal:
         await terminal.shows("[y/N]")
         terminal.type("y\n")

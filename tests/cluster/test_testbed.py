@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import socket
@@ -15,6 +16,7 @@ from tests.support.timeouts import TIMEOUT
 
 from clusters import ClusterError, machine, until
 from clusters.daemons import process_ids, start_time
+from clusters.images import canonical
 from clusters.session import kept
 from clusters.testbed import (
     API_PORT,
@@ -424,15 +426,18 @@ def test_cgroup_exists_and_bridge_has_the_node_address(testbed):
     assert testbed.node_exec("ip", "-brief", "address", "show", BRIDGE).split()[2] == f"{NODE_ADDRESS}/24"
 
 
-def test_an_image_is_rebuilt_quickly_after_a_source_change(testbed, tmp_path):
+def test_a_source_change_rebuilds_only_one_layer(testbed, tmp_path):
+    def build_layers():
+        testbed.build_images(tmp_path, {IMAGE: "probe"})
+        image = json.loads(testbed.recipe.buildah._run("inspect", "--type", "image", canonical(IMAGE)))
+        return set(image["OCIv1"]["rootfs"]["diff_ids"])
+
     (tmp_path / "Dockerfile").write_text(DOCKERFILE)
     (tmp_path / "serve.py").write_text(SERVE)
-    testbed.build_images(tmp_path, {IMAGE: "probe"})
+    before = build_layers()
     (tmp_path / "serve.py").write_text(SERVE + f"# {time.time()}\n")
-    begun = time.monotonic()
-    testbed.build_images(tmp_path, {IMAGE: "probe"})
-    # This normally takes 5 to 10 seconds, whereas reinstalling dependencies takes minutes.
-    assert time.monotonic() - begun < 60
+    # Creating the virtual environment again would change its layer too, because of the files' timestamps.
+    assert len(build_layers() - before) == 1
 
 
 def test_files_mounted_into_a_build_are_not_in_the_image(testbed, tmp_path, monkeypatch):

@@ -17,9 +17,9 @@ import grpc
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from tests.support.nacos.grpc_client import connected
-from tests.support.timeouts import LONG_TIMEOUT
 
 from sdks import GRPC, HTTP, KINDS, SdkError, until
+from sdks.client_process import BEFORE_FULL_SYNC
 from sdks.registry_process import GRPC_PORT_OFFSET
 
 LISTENS_PER_MINUTE = {"python": 12, "node": 2, "java1": 2}
@@ -238,7 +238,9 @@ async def test_clients_keep_cached_content_and_resume_updates_after_a_registry_c
     await registry.start()
     for data_id in ("changed.yaml", "new.yaml"):
         await publish(registry, data_id, "a: 2")
-        await asyncio.gather(*(client.sees_text(data_id, "a: 2", timeout=LONG_TIMEOUT) for client in clients))
+        await asyncio.gather(
+            *(client.sees_text(data_id, "a: 2", timeout=BEFORE_FULL_SYNC) for client in clients)
+        )
     for client in clients:
         assert None not in client.seen_texts("changed.yaml") + client.seen_texts("same.yaml")
 

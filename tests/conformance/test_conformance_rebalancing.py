@@ -6,9 +6,9 @@ import asyncio
 import hashlib
 
 import pytest
-from tests.support.timeouts import TIMEOUT
 
 from sdks import entry, until
+from sdks.client_process import BEFORE_FULL_SYNC
 
 pytestmark = pytest.mark.thorough
 
@@ -89,4 +89,4 @@ async def test_a_go_client_receives_configurations_after_a_move(start_registry, 
     await move(registry)
     await until(lambda: list_connections(registry), before.isdisjoint)
     await publish("a: 2")
-    await client.sees_text("app.yaml", "a: 2", timeout=TIMEOUT)
+    await client.sees_text("app.yaml", "a: 2", timeout=BEFORE_FULL_SYNC)

@@ -10,12 +10,13 @@ from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.kubernetes.rollbook_processes import Sidecar
 from tests.support.network.certificates import Authority
 from tests.support.registry.servers import starter
-from tests.support.timeouts import until
+from tests.support.timeouts import LONG_TIMEOUT, until
 
 from rollbook import Entry
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod_report
 from rollbook_registry.auth.api_server_client import ApiServerClient
+from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import LeaseKind
 from sdks import GRPC, KINDS, entry
 from sdks.registry_process import free_port_pair
@@ -35,12 +36,7 @@ PRODUCTION = {
     "nacos_grpc": True,
     "grpc_port": 0,
 }
-
-RECOVERY_TIMEOUT = 75.0
-"""Seconds to wait for a client to register again. nacos-sdk-python checks only every 30 seconds."""
-
-REMOVAL_TIMEOUT = 3.0
-"""Much shorter than the time that an instance takes to expire."""
+ORDERS = ServiceKey("shop", "DEFAULT_GROUP", "orders")
 
 
 class Pod:
@@ -86,10 +82,15 @@ class Pod:
         await self.neighbor.confirmed(NEIGHBOR.ref)
 
     def get_service(self):
-        return self.registry.catalog.get_service(ServiceKey("shop", "DEFAULT_GROUP", "orders"))
+        return self.registry.catalog.get_service(ORDERS)
 
     def healthy_ports(self):
         return sorted(each.port for each in self.get_service().instances.values() if each.healthy)
+
+    def has_missed_heartbeats(self):
+        """Return whether any instance became unhealthy or was removed because its heartbeats stopped."""
+        events = self.registry.core.history.service_events(ORDERS)
+        return any(event.reason in {EventReason.SILENT, EventReason.EXPIRED} for event in events)
 
     def has_connected_publisher(self):
         leases = self.registry.catalog.leases.by_id.values()
@@ -141,7 +142,8 @@ async def test_instance_outlives_a_killed_sidecar_but_not_a_killed_client(pod, c
     await until(lambda: not pod.has_connected_publisher())
     await pod.publish("a: 2")
     await pod.start_sidecar()
-    await until(pod.has_connected_publisher, RECOVERY_TIMEOUT)
+    # nacos-sdk-python checks only every 30 seconds whether it must register again.
+    await until(pod.has_connected_publisher, LONG_TIMEOUT)
     # Even a brief removal would have changed the version.
     assert (pod.healthy_ports(), pod.get_service().version) == ([PORT], version)
 
@@ -150,7 +152,8 @@ async def test_instance_outlives_a_killed_sidecar_but_not_a_killed_client(pod, c
     await client.sees_ports("orders", PORT, NEIGHBOR_PORT)
 
     await client.kill()
-    await until(lambda: pod.healthy_ports() == [NEIGHBOR_PORT], REMOVAL_TIMEOUT)
+    await until(lambda: pod.healthy_ports() == [NEIGHBOR_PORT])
+    assert not pod.has_missed_heartbeats()
 
 
 @pytest.mark.thorough
@@ -161,8 +164,9 @@ async def test_moving_a_relayed_client_removes_no_instance(pod, client):
     (old,) = [stream for stream in server.list_streams() if stream.connection.published_entries]
     assert old.is_movable
     old.ask_to_move()
-    await until(lambda: old.connection is None and pod.has_connected_publisher(), RECOVERY_TIMEOUT)
+    await until(lambda: old.connection is None and pod.has_connected_publisher(), LONG_TIMEOUT)
     assert (pod.healthy_ports(), pod.get_service().version) == ([PORT], version)
 
     await client.kill()
-    await until(lambda: pod.get_service() is None or not pod.healthy_ports(), REMOVAL_TIMEOUT)
+    await until(lambda: pod.get_service() is None or not pod.healthy_ports())
+    assert not pod.has_missed_heartbeats()

@@ -9,6 +9,7 @@ from functools import partial
 from tests.support.timeouts import LONG_TIMEOUT
 
 from sdks import GRPC, KINDS, entry, until
+from sdks.client_process import BEFORE_FULL_SYNC
 
 TIMES = ("--beat-interval", "2s", "--unhealthy-after", "8s", "--remove-after", "16s")
 
@@ -75,7 +76,9 @@ async def test_configurations_stay_consistent_while_replicas_are_killed_in_turn(
         last = await publish(three.all[number - 1])
         await killed.start()
         await three.ready(killed)
-    await asyncio.gather(*(client.sees_text("app.yaml", last, timeout=LONG_TIMEOUT) for client in clients))
+    await asyncio.gather(
+        *(client.sees_text("app.yaml", last, timeout=BEFORE_FULL_SYNC) for client in clients)
+    )
     for client in clients:
         assert await client.get_config("app.yaml") == last
         assert await client.get_config("same.yaml") == same

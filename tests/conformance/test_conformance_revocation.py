@@ -9,7 +9,7 @@ import sys
 import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import PodApplication, Sidecar
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from rollbook import Client
 from rollbook.model import Entry
@@ -58,7 +58,7 @@ async def list_subscribed_connections(registries):
 async def wait_for_reconnections(list_connections):
     """Wait until every client's first token has expired, and the client has subscribed again."""
     first = await list_connections()
-    await until(list_connections, lambda now: len(now - first) >= len(GRPC), timeout=5 * TOKEN_SECONDS)
+    await until(list_connections, lambda now: len(now - first) >= len(GRPC), timeout=LONG_TIMEOUT)
 
 
 async def start_clients(client_pool, service, servers, login):

@@ -10,6 +10,9 @@ from sdks import Sdk, entry, until
 
 pytestmark = pytest.mark.thorough
 
+BEFORE_DEFAULT_REFRESH = 15
+"""The seconds to wait for a change. This must stay well below Ribbon's default interval of 30 seconds."""
+
 
 async def test_ribbon_follows_each_change_well_within_its_default_interval(start_registry, tmp_path):
     registry, clients = await start_registry()
@@ -23,4 +26,6 @@ async def test_ribbon_follows_each_change_well_within_its_default_interval(start
         provider = await clients.client("go")
         for name, backend in [("blue", blue), ("green", green)] * 2:
             await provider.register("stock", entry(backend.port, ip="127.0.0.1"))
-            await until(lambda: caller.do("call", service="stock"), name.__eq__, timeout=15)
+            await until(
+                lambda: caller.do("call", service="stock"), name.__eq__, timeout=BEFORE_DEFAULT_REFRESH
+            )

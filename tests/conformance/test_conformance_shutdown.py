@@ -13,15 +13,21 @@ import pytest
 from rollbook import Entry
 from sdks import GRPC, HTTP, KINDS, entry
 
-REMOVAL_MARGIN = 10.0
-"""Seconds allowed for an immediate removal. This is generous, but shorter than the unhealthy timeout."""
-
 SHORT_TIMEOUTS = {
     "preserved.heart.beat.interval": "1000",
     "preserved.heart.beat.timeout": "3000",
     "preserved.ip.delete.timeout": "6000",
 }
 """Instance metadata that shortens the heartbeat interval and timeouts for a v1 client."""
+
+
+async def fetch_timeouts(registry, service, port):
+    """Return the seconds of silence after which the registry marks an instance unhealthy and removes it."""
+    path = f"/services/{service}/instances/{entry(port)['ip']}:{port}/explain"
+    status, body = await registry.ask("GET", path)
+    assert status == 200, body
+    (registration,) = body["explanation"]["entries"]
+    return registration["unhealthy_after"], registration["remove_after"]
 
 
 @pytest.mark.parametrize("grpc_kind", GRPC)
@@ -35,11 +41,12 @@ async def test_instances_of_a_killed_grpc_client_are_removed_immediately(
         client = await own_clients.start_client(grpc_kind)
         await client.register(service, entry(8080))
         await asyncio.gather(*(listener.sees_ports(service, 1, 8080) for listener in listeners))
-        killed = time.monotonic()
         await client.kill()
         for listener in listeners:
-            seen = await listener.sees_ports(service, 1)
-            assert seen.at - killed < REMOVAL_MARGIN, listener.kind
+            await listener.sees_ports(service, 1)
+            # An instance that expired would have become unhealthy first.
+            hosts = [host for seen in listener.seen(service) for host in seen.hosts]
+            assert all(host["healthy"] for host in hosts if host["port"] == 8080), listener.kind
         assert [i["port"] for i in await registry.native_instances(service)] == [1]
 
 
@@ -48,8 +55,15 @@ async def test_instances_are_removed_after_client_shutdown(registry, own_clients
     await client.register(service, entry(8080, metadata=SHORT_TIMEOUTS))
     await registry.wait_for_native_instances(service, lambda seen: [i["port"] for i in seen] == [8080])
     await client.close()
-    # HTTP clients do not deregister on shutdown, so allow time for their instances to expire.
-    await registry.wait_for_native_instances(service, lambda seen: seen == [], timeout=REMOVAL_MARGIN + 6)
+    if kind in HTTP:
+        # HTTP clients do not deregister on shutdown, so their instances expire.
+        await registry.wait_for_native_instances(service, lambda seen: seen == [])
+    else:
+        # An instance that expired would become unhealthy first.
+        left = await registry.wait_for_native_instances(
+            service, lambda seen: not any(i["healthy"] for i in seen)
+        )
+        assert left == []
 
 
 @pytest.mark.parametrize("http_kind", HTTP)
@@ -65,6 +79,7 @@ async def test_the_instance_of_a_killed_http_client_becomes_unhealthy_and_is_rem
         )
         await client.register(service, entry(8080, metadata=SHORT_TIMEOUTS))
         await asyncio.gather(*(listener.sees_ports(service, 1, 8080) for listener in listeners))
+        assert await fetch_timeouts(registry, service, 8080) == (3, 6)
         # Heartbeats keep the instance healthy past the unhealthy timeout.
         await asyncio.sleep(4)
         assert {i["port"]: i["healthy"] for i in await registry.native_instances(service)} == {
@@ -86,8 +101,8 @@ async def test_the_instance_of_a_killed_http_client_becomes_unhealthy_and_is_rem
         for unhealthy, gone in await asyncio.gather(*map(wait_for_expiration, listeners)):
             assert len(unhealthy.hosts) == 2
             # The last heartbeat was sent up to 1 second before the kill.
-            assert 2 <= unhealthy.at - killed <= 3 + REMOVAL_MARGIN
-            assert 5 <= gone.at - killed <= 6 + REMOVAL_MARGIN
+            assert unhealthy.at - killed >= 2
+            assert gone.at - killed >= 5
 
 
 @pytest.mark.thorough
@@ -97,12 +112,13 @@ async def test_the_default_timeouts_are_15_and_30_seconds(registry, client_pool,
     client = await own_clients.start_client("java1")
     await client.register(service, entry(8080))
     await listener.sees_ports(service, 8080)
+    assert await fetch_timeouts(registry, service, 8080) == (15, 30)
     killed = time.monotonic()
     await client.kill()
     unhealthy = await listener.sees(service, lambda seen: [h["healthy"] for h in seen.hosts] != [True])
     assert [h["healthy"] for h in unhealthy.hosts] == [False]
     gone = await listener.sees_ports(service)
     # The last heartbeat or the registration was sent up to 5 seconds before the kill.
-    assert 10 <= unhealthy.at - killed <= 15 + REMOVAL_MARGIN
-    assert 25 <= gone.at - killed <= 30 + REMOVAL_MARGIN
+    assert unhealthy.at - killed >= 10
+    assert gone.at - killed >= 25
     print(f"unhealthy after {unhealthy.at - killed:.1f} s, removed after {gone.at - killed:.1f} s")

@@ -39,7 +39,11 @@ async def test_spring_applications_discover_and_call_each_other_and_deregister(
     await until(lambda: stock.do("status"), lambda status: status == "UP")
 
     await stock.close()
-    await registry.wait_for_native_instances(names[1], lambda seen: seen == [])
+    # If the application did not deregister, its instance would become unhealthy before it expired.
+    left = await registry.wait_for_native_instances(
+        names[1], lambda seen: not any(i["healthy"] for i in seen)
+    )
+    assert left == []
     await until(ports, lambda seen: seen == [])
 
 

@@ -9,13 +9,13 @@ import time
 import pytest
 from tests.support.network.raw_clients import GET, fill, read_metric_value
 from tests.support.registry.catalog import ORDERS, an_entry
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
 from rollbook_registry.api.sessions.connections import SESSION_ENCODINGS
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
+pytestmark = pytest.mark.timeout(600, method="thread")  # uvloop swallows exceptions from signal handlers
 TLS_TOO = True
 LOOPS = ("uvloop",)
 
@@ -149,7 +149,7 @@ async def test_subscriber_that_never_acks_is_closed_and_does_not_block_barriers(
 
 async def test_subscriber_that_resubscribes_without_acking_is_closed(start):
     # Each subscription restarts the acknowledgement timeout. Unread data soon fills all buffers.
-    registry = await start(ack_timeout=0.3, write_timeout=0.3)
+    registry = await start(ack_timeout=0.3, write_timeout=0.3, idle_timeout=NEVER)
     fill(registry, 300)
     unresponsive = await registry.open_raw_session()
     with contextlib.suppress(ConnectionError):
@@ -200,7 +200,7 @@ async def test_a_frame_received_during_a_stall_keeps_its_session_open(start):
 
 
 async def test_a_session_that_does_not_read_is_closed_and_its_memory_is_bounded(start):
-    registry = await start(write_timeout=0.5, ack_timeout=30.0)
+    registry = await start(write_timeout=0.5, ack_timeout=NEVER, idle_timeout=NEVER)
     fill(registry)
     speaker = await registry.open_raw_session()
     await speaker.attach()

@@ -76,7 +76,7 @@ async def test_vanished_peers_are_detected_long_before_the_idle_timeout(launch):
 
 
 async def test_subscribers_that_stop_reading_are_closed_without_delaying_others(launch):
-    registry = await launch("--ack-timeout", "3s", "--write-timeout", "3s")
+    registry = await launch("--ack-timeout", "3s", "--write-timeout", "3s", "--idle-timeout", "1h")
     async with Client(registry.address) as provider, Client(registry.address) as caller:
         entries = [an_entry(n + 1, metadata={"x": "y" * 2000}) for n in range(300)]
         provider.put(*entries)

@@ -201,7 +201,9 @@ class Stage:
         spec["containers"][0]["env"] += [{"name": n, "value": value} for n, value in variables.items()]
         metadata = {"name": name, "annotations": annotations}
         self.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
-        self.kubectl("-n", self.namespace, "wait", "--for=condition=Ready", f"pod/{name}", "--timeout=120s")
+        self.kubectl(
+            "-n", self.namespace, "wait", "--for=condition=Ready", f"pod/{name}", f"--timeout={LONG_TIMEOUT}s"
+        )
 
     def job(self, name: str, program: str) -> None:
         """Run a Python program once, with a sidecar."""

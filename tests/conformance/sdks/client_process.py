@@ -19,6 +19,13 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from pathlib import Path
 
+BEFORE_FULL_SYNC = 120.0
+"""The seconds to wait for a configuration change after a client reconnects.
+
+The SDKs register all of their listeners again every three to five minutes, and that interval cannot be
+changed. This timeout must stay below it, or a listener that was lost in the reconnection would go unnoticed.
+"""
+
 
 class SdkError(Exception):
     """The SDK raised an exception, whose message is preserved."""
@@ -147,7 +154,7 @@ class Sdk:
         self._reading = asyncio.create_task(self._read())
         try:
             # A Spring application can take most of a minute to start on a busy machine.
-            async with asyncio.timeout(3 * TIMEOUT), self._event_received:
+            async with asyncio.timeout(LONG_TIMEOUT), self._event_received:
                 await self._event_received.wait_for(lambda: self.name or self._reading.done())
             assert self.name, f"{self.kind} exited during startup: {self.log.read_text()[-2000:]}"
         except BaseException:
