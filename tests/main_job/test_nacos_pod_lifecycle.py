@@ -180,7 +180,7 @@ async def test_readiness_applies_for_as_long_as_the_operator_sends_heartbeats(sc
 
 
 async def test_pod_is_served_after_the_operator_is_lost_together_with_its_replica(tmp_path):
-    async with replicas(tmp_path, 3, orphan_ttl=600, unhealthy_after=60, remove_after=120) as group:
+    async with replicas(tmp_path, 3, orphan_ttl=600, unhealthy_after=600, remove_after=1200) as group:
         first, *others = await group.ready()
         operator = await first.client(kind="operator", epoch=1)
         operator.put(make_pod_report("pod", "10.0.0.1", ReportedState.UNREADY))

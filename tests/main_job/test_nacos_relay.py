@@ -26,7 +26,7 @@ from tests.support.nacos.relay_scene import (
     register,
 )
 from tests.support.network.ports import free_port
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook.protocol import GonePod, PodHealth
 from rollbook_common.api.nacos_clients import ConnectionProblem
@@ -206,7 +206,7 @@ async def test_relay_works_through_the_http_port(scene):
     assert (await scene.http("GET", "/nacos/v1/ns/instance/list", serviceName="orders"))[0] == 200
 
 
-async def test_instances_outlive_the_sidecar_but_not_the_application(scene):
+async def test_instances_outlive_the_sidecar(scene):
     await scene.start(heartbeat_interval=0.2, unhealthy_after=1, remove_after=2)
     for stop in ("kill", "terminate"):
         client = await scene.connect()
@@ -216,6 +216,13 @@ async def test_instances_outlive_the_sidecar_but_not_the_application(scene):
         await asyncio.sleep(2.5)  # longer than the instance would last without heartbeats
         assert scene.instances() == [(POD_IP, True)]
         await scene.start_sidecar()
+
+
+async def test_instances_that_outlived_a_sidecar_are_removed_when_the_application_disconnects(scene):
+    await scene.start(unhealthy_after=NEVER / 2, remove_after=NEVER)
+    await register(await scene.connect())
+    await scene.sidecar.end()
+    await scene.start_sidecar()
     client = await scene.connect()
     await register(client)
     assert scene.instances() == [(POD_IP, True)]
@@ -275,7 +282,7 @@ async def test_application_deregisters_what_it_registered_before_the_sidecar_res
 
 
 async def test_instances_of_a_killed_application_are_removed(scene):
-    await scene.start(unhealthy_after=60, remove_after=120)
+    await scene.start(unhealthy_after=NEVER / 2, remove_after=NEVER)
     # A proxy between the client and the relay resets the connection, as the kernel does after a kill.
     writers = []
 
@@ -325,7 +332,8 @@ async def test_access_survives_a_renewed_token_and_ends_with_the_pod(scene, monk
 
 async def test_token_of_another_pod_does_not_renew_a_connection(scene, monkeypatch):
     monkeypatch.setattr(revocation, "EXPIRY_GRACE", 0.0)
-    await scene.start()
+    # The test sends no request, so the registry would otherwise close the connection for that reason.
+    await scene.start(request_timeout=NEVER)
     url = scene.registry.address.replace("rollbooks", "wss") + nacos_relay.RELAY_PATH
     options = {"protocols": [nacos_relay.GRPC_SUBPROTOCOL], "ssl": scene.registry.tls}
     with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):

@@ -71,6 +71,7 @@ async def test_surviving_replica_corrects_stale_copies_before_they_expire(sides,
         return {instance.port: instance.weight for instance in east.follow(ORDERS).view.instances}
 
     await until(read_weights, lambda seen: seen == {1: 2.0, 3: 1.0}, "the copies are updated")
+    assert await sides.local.metric("rollbook_expirations_total", stage="removed") == 0
 
 
 @pytest.mark.thorough

@@ -2,16 +2,18 @@
 
 import asyncio
 import contextlib
+import functools
 import logging
 import re
 import time
 
+import kopf
 import pytest
 from structlog.testing import CapturingLogger
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.fake_custom_resources import CRDS, CRDS_PATH, GROUP_PATH, KINDS
 from tests.support.registry.servers import starter
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
 from rollbook_operator import retry
@@ -28,14 +30,14 @@ EXTERNAL_PATH = f"{GROUP_PATH}/{EXTERNAL}"
 
 
 class Rig:
-    """Runs operators whose periodic lists are a minute apart, so that only watches are fast enough."""
+    """Runs operators without periodic lists by default, so that only watches can detect a change."""
 
     def __init__(self, kube, server, registry, directory):
         self._kube, self._registry, self._directory = kube, registry, directory
         self.server, self.custom = server, server.custom
 
     @contextlib.asynccontextmanager
-    async def operator(self, interval=60.0):
+    async def operator(self, interval=NEVER):
         token = self._directory / "token"
         token.write_text("anybody")
         settings = OperatorSettings(
@@ -124,8 +126,10 @@ async def test_events_arrive_through_kopf_and_only_statuses_are_written(rig):
     assert rig.custom.crd_selectors == {"app.kubernetes.io/part-of=rollbook"}
 
 
-async def test_kopf_does_not_retain_a_pod_after_its_event(rig):
-    """An idle kopf worker keeps its pod in memory, so it must exit before the default 5 seconds."""
+async def test_kopf_does_not_retain_a_pod_after_its_event(rig, monkeypatch):
+    """An idle kopf worker keeps its pod in memory, so the operator must shorten kopf's idle timeout."""
+    queueing = type(kopf.OperatorSettings().queueing)
+    monkeypatch.setattr(queueing, "__init__", functools.partialmethod(queueing.__init__, idle_timeout=NEVER))
 
     def has_worker():
         return any(re.match(r"worker for .*pods", task.get_name()) for task in asyncio.all_tasks())

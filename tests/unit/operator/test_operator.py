@@ -8,7 +8,7 @@ import signal
 
 import aiohttp
 import pytest
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import NEVER, TIMEOUT
 from yarl import URL
 
 from rollbook.errors import Problem
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/rollbook/leases/rollbook-operator"
 
 
-def settings(registry, tmp_path, *, interval=60.0, **more):
+def settings(registry, tmp_path, *, interval=NEVER, **more):
     token = tmp_path / "token"
     token.write_text("proof\n")
     return OperatorSettings(
@@ -44,7 +44,7 @@ def settings(registry, tmp_path, *, interval=60.0, **more):
 
 
 @contextlib.asynccontextmanager
-async def running(kube, kube_server, registry, tmp_path, *, interval=60.0, **more):
+async def running(kube, kube_server, registry, tmp_path, *, interval=NEVER, **more):
     chosen = settings(registry, tmp_path, interval=interval, **more)
     operator = OperatorApp(chosen, kube, health_host="127.0.0.1")
     task = operator.task = asyncio.create_task(operator.run_until_stopped())
@@ -393,6 +393,8 @@ async def test_watches_retry_auth_errors_with_bounded_backoff(
     kube, kube_server, registry, tmp_path, pod, monkeypatch, eventually, status
 ):
     kube_server.refusal = status
+    # With this first delay, a request is retried only if its backoff is capped at the maximum.
+    monkeypatch.setattr(retry, "FIRST_DELAY", NEVER)
     monkeypatch.setattr(retry, "MAX_DELAY", 0.2)
     kube_server.put(pod("goes"))
     async with running(kube, kube_server, registry, tmp_path) as operator:
@@ -402,7 +404,7 @@ async def test_watches_retry_auth_errors_with_bounded_backoff(
         operator._components.reconciler.request_reconcile()
         kube_server.delete("shop", "goes", silently=True)
         kube_server.put(pod("new"))
-        # After this many failures, both watches and the reconciler have reached their maximum backoff.
+        # Both watches and the reconciler keep retrying, however often they have failed.
         await eventually(lambda: kube_server.count("REFUSED", "/api/v1/nodes") > 9)
         await eventually(lambda: kube_server.count("REFUSED", "/api/v1/pods") > 18)
         assert {e.owner for e in registry.entries.values()} == {"uid-goes"}, (
@@ -411,7 +413,7 @@ async def test_watches_retry_auth_errors_with_bounded_backoff(
         assert kube_server.count("REFUSED", "/api/v1/pods") < 100, "requests are throttled"
         kube_server.forbidden.clear()
         await eventually(lambda: {e.owner for e in registry.entries.values()} == {"uid-new"})
-        # The next reconcile is a minute away, so only the watches can detect the following changes.
+        # No further reconcile is due, so only the watches can detect the following changes.
         await eventually(lambda: len(kube_server.watchers) == 2)
         kube_server.put(pod("labelled"))
         kube_server.put(pod("plain", labels={}))
@@ -509,7 +511,7 @@ async def test_stalled_watch_is_replaced(
     # Postpone the second reconcile, which would also detect the changes.
     monkeypatch.setattr(reconciler, "SECOND_RECONCILE_DELAY", 3600.0)
     kube_server.put(pod("goes", labels=labels))
-    async with running(kube, kube_server, registry, tmp_path, interval=3600.0) as operator:
+    async with running(kube, kube_server, registry, tmp_path) as operator:
         await eventually(lambda: registry.synced)
         kube_server.silence_watches()
         kube_server.delete("shop", "goes")
@@ -526,7 +528,7 @@ async def test_idle_watch_is_renewed_before_its_read_timeout(
     """Some versions of Kubernetes send no bookmarks while nothing changes."""
     assert kube_module.WATCH_TIMEOUT < kube_module.WATCH_READ_TIMEOUT
     monkeypatch.setattr(kube_module, "WATCH_TIMEOUT", 1)
-    monkeypatch.setattr(kube_module, "WATCH_READ_TIMEOUT", 10.0)
+    monkeypatch.setattr(kube_module, "WATCH_READ_TIMEOUT", NEVER)
     async with running(kube, kube_server, registry, tmp_path) as operator:
         await eventually(lambda: kube_server.count("WATCH", "/api/v1/pods") >= 6)
         value = operator.metrics.collector.get_sample_value

@@ -296,7 +296,7 @@ async def test_registry_rejects_a_second_cluster_that_reaches_only_the_session_p
     async with TestServer(aiohttp.web.Application(), host="127.0.0.1") as not_a_registry:
         with pytest.raises(OperatorSuperseded, match=r"serves another Kubernetes cluster \(one\)"):
             async with harness.operator(second, registry_http_port=not_a_registry.port) as running:
-                await asyncio.wait([running], timeout=40)
+                await asyncio.wait([running], timeout=TIMEOUT)
     assert await harness.contents() == FIRST
 
 

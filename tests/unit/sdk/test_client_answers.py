@@ -10,7 +10,7 @@ import random
 import pytest
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import Client, Entry, Problem, events, timeouts
 from rollbook.patterns import Pattern
@@ -460,7 +460,7 @@ async def test_repeated_or_canceled_close_leaves_nothing_running(registry, monke
         return id_
 
     monkeypatch.setattr(client.session, "request_release", release_without_sending)
-    closing = asyncio.create_task(client.aclose(timeout=60.0))
+    closing = asyncio.create_task(client.aclose(timeout=NEVER))
     await with_timeout(released.wait())
     closing.cancel()
     await asyncio.wait([closing])

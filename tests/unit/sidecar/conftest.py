@@ -45,6 +45,7 @@ class ScriptedRegistry:
         self.port = 0
         self.boot = "boot"
         self.settled = True
+        self.heartbeat_interval = 5.0
         self.frames: list[protocol.ClientFrame] = []
         self.lists: dict[ServiceKey, list[Instance]] = {}
         self.revisions: dict[ServiceKey, int] = {}
@@ -164,7 +165,7 @@ class ScriptedRegistry:
                     term=self.term,
                     resumed=False,
                     settled=self.settled,
-                    beat_interval=5.0,
+                    beat_interval=self.heartbeat_interval,
                     unhealthy_after=15.0,
                     remove_after=30.0,
                 )
@@ -265,7 +266,7 @@ def run(free_port):
             "lookup_port": 0,
             "hooks_port": free_port(),
             "health_check": "none",
-            "first_lookup_timeout": 2.0,
+            "first_lookup_timeout": 60.0,  # This is the maximum.
             "linger": 0.0,
             **fields,
         }

@@ -9,7 +9,7 @@ import ssl
 import pytest
 from structlog.testing import capture_logs
 from tests.support.network.certificates import Authority
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import NEVER, TIMEOUT
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -131,8 +131,8 @@ async def test_new_registration_has_the_current_health(registry, run, eventually
 
 
 async def test_short_timings_send_frequent_heartbeats(registry, run, eventually):
+    registry.heartbeat_interval = NEVER
     async with run(registry.address, **ORDERS, heartbeat_interval=0.3):
-        # The registry's default is 5 seconds.
         await eventually(lambda: registry.received(protocol.Beat))
 
 

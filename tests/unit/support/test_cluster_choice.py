@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 from tests.support.platforms.markers import requires_proc
+from tests.support.timeouts import TIMEOUT
 
 from clusters import ClusterError, UnavailableError, choose, until
 from clusters.daemons import Record, Supervisor, boot_id, fingerprint, kill_all, start_time
@@ -430,8 +431,13 @@ def test_command_error_includes_the_cause_and_output():
         run(["sh", "-c", "echo broken >&2; exit 3"])
     with pytest.raises(CommandError, match="no-such-program: not found"):
         run(["no-such-program"])
-    with pytest.raises(CommandError, match=r"took longer than 0.1 s: so far"):
-        run(["sh", "-c", "echo so far; exec sleep 60"], timeout=0.1)
+    # On a busy machine, the shell may not print anything before a short timeout expires.
+    for timeout in (0.1, 2, TIMEOUT):
+        with pytest.raises(CommandError, match=f"took longer than {timeout} s") as timed_out:
+            run(["sh", "-c", "echo so far; exec sleep 3600"], timeout=timeout)
+        if "s: so far" in str(timed_out.value):
+            break
+    assert "s: so far" in str(timed_out.value)
     assert run(["cat"], input="through").stdout == "through"
 
 

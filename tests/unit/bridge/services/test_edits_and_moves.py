@@ -12,7 +12,6 @@ from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fake_naming import EDIT_LIFETIME, UNHEALTHY_AFTER
 from tests.support.nacos.migration_cli import Cli
-from tests.support.timeouts import TIMEOUT
 
 from rollbook import Entry, ServiceKey
 from rollbook_common.nacos.messages import GrpcInstance
@@ -38,14 +37,14 @@ class Scene:
         nacos = self.nacos
         return await self.sides.bridge(f"--remote={nacos.address}", f"--namespaces=public={nacos.namespace}")
 
-    async def wait_in_nacos(self, *expected, seconds=TIMEOUT):
+    async def wait_in_nacos(self, *expected):
         """Wait until callers receive these ports, each with its origin and health."""
 
         async def read():
             found = await self.nacos.instances(self.service)
             return sorted((i.port, i.metadata.get("sourceClusterId", ""), i.healthy) for i in found)
 
-        await until(read, lambda seen: seen == list(expected), expected, seconds)
+        await until(read, lambda seen: seen == list(expected), expected)
 
     async def wait_in_rollbook(self, is_expected):
         async def read():
@@ -170,7 +169,7 @@ async def test_a_killed_client_that_restarts_in_rollbook_stays_available_in_naco
     # The old registration is now unhealthy, but Nacos hides that at the protection threshold.
     await scene.pass_time(UNHEALTHY_AFTER + 1)
     both = (1, "", bool(threshold)), (1, "east", True)
-    await scene.wait_in_nacos(*both, seconds=20 if scene.fake else 8)
+    await scene.wait_in_nacos(*both)
     scene.east.put(entry(1, weight=2.0))
 
     async def read_weights():

@@ -18,6 +18,7 @@ from rollbook import Entry, ServiceKey, events
 from rollbook_bridge.services.drain_acks import MAX_ACK_DELAY
 from rollbook_common.nacos.messages import GrpcInstance
 from rollbook_common.nacos_client.copy_marks import MARK_KEYS
+from rollbook_registry.api.sessions.core.message_handlers import MAX_BARRIER_TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -161,13 +162,13 @@ async def test_a_drain_waits_for_the_remote_side_but_not_indefinitely(local_only
 
     nacos.throttled = 3
     await east.deregister(entry(1).ref)
-    assert await east.barrier(ORDERS, timeout=30)
+    assert await east.barrier(ORDERS, timeout=MAX_BARRIER_TIMEOUT)
     assert sorted(map(number, nacos.instances(ORDERS))) == [2, 3]
 
     nacos.is_silent = True
     began = time.monotonic()
     await east.deregister(entry(2).ref)
-    assert await east.barrier(ORDERS, timeout=TIMEOUT)
+    assert await east.barrier(ORDERS, timeout=MAX_BARRIER_TIMEOUT)
     assert time.monotonic() - began > MAX_ACK_DELAY / 2
 
     nacos.is_silent = False

@@ -23,7 +23,7 @@ from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import starter
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook_operator import retry
@@ -31,6 +31,7 @@ from rollbook_operator.app import OperatorApp
 from rollbook_operator.endpoint_slices import controller
 from rollbook_operator.registry_client import RegistryClient
 from rollbook_operator.settings import OperatorSettings
+from rollbook_registry.api.sessions.core import message_handlers
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.discovery.subscriptions import subscriptions
 
@@ -492,8 +493,14 @@ async def test_deleting_an_external_instance_keeps_the_shared_subscription(scene
         await scene.expect("10.0.0.1")
 
 
-async def test_an_external_instance_does_not_make_drains_wait_for_proxies(scene, monkeypatch):
-    monkeypatch.setattr(subscriptions, "PROXY_DELAY", 600)
+@pytest.fixture
+def endless_proxy_delay(monkeypatch):
+    """A barrier's timeout caps the proxy delay, so this also allows barriers that never time out."""
+    monkeypatch.setattr(subscriptions, "PROXY_DELAY", NEVER)
+    monkeypatch.setattr(message_handlers, "MAX_BARRIER_TIMEOUT", NEVER)
+
+
+async def test_an_external_instance_does_not_make_drains_wait_for_proxies(scene, endless_proxy_delay):
     carts = an_entry(service="carts").service_key
     scene.api.custom.install("externalinstances")
     scene.api.custom.put(
@@ -503,15 +510,16 @@ async def test_an_external_instance_does_not_make_drains_wait_for_proxies(scene,
         await until(lambda: carts in scene.registry.core.subscriptions._topics)
         await scene.register("10.0.0.9", service="carts")
         async with asyncio.timeout(TIMEOUT):
-            assert await scene.provider.barrier(carts, timeout=60)
+            assert await scene.provider.barrier(carts, timeout=NEVER)
 
 
-async def test_only_drains_of_exposed_services_wait_for_proxies(scene, operator, monkeypatch):
-    monkeypatch.setattr(subscriptions, "PROXY_DELAY", 600)
+async def test_only_drains_of_exposed_services_wait_for_proxies(
+    scene, operator, endless_proxy_delay, monkeypatch
+):
     await scene.provider.subscribe("carts")
     await scene.register("10.0.0.9", service="carts")
     async with asyncio.timeout(TIMEOUT):
-        assert await scene.provider.barrier(an_entry(service="carts").service_key, timeout=60)
+        assert await scene.provider.barrier(an_entry(service="carts").service_key, timeout=NEVER)
     await scene.register("10.0.0.2")
     await scene.expect("10.0.0.1", "10.0.0.2")  # the proxy delay does not hold up slice updates
     with pytest.raises(TimeoutError):

@@ -11,7 +11,7 @@ import logging
 import aiohttp
 import pytest
 from aiohttp import web
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import NEVER, TIMEOUT
 
 from rollbook import timeouts
 from rollbook.net import websocket
@@ -148,7 +148,7 @@ async def test_canceled_close_leaves_no_connection_behind():
 
     async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
         ws = await connected(server.sockets[0].getsockname()[1])
-        closing = asyncio.create_task(ws.aclose(60))
+        closing = asyncio.create_task(ws.aclose(NEVER))
         await asyncio.sleep(0)
         closing.cancel()
         await asyncio.wait([closing])

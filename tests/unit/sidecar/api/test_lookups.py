@@ -9,11 +9,12 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from tests.support.programs.retained_memory import measure_retained_mib
 from tests.support.sidecar.proxy_peers import connected, port_of
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import NEVER, TIMEOUT
 
 from rollbook import protocol
 from rollbook.model.identifiers import ServiceKey
 from rollbook_sidecar.api.service_lookups import LookupApi
+from rollbook_sidecar.discovery.cache import ServiceCache
 
 
 async def test_first_lookup_subscribes_to_the_service(registry, run, instance, service):
@@ -87,10 +88,24 @@ async def test_other_revision_gets_the_full_list(registry, run):
         assert response.status == 200
 
 
-async def test_long_poll_returns_when_the_list_changes(registry, run, instance):
+@pytest.fixture
+def poll_started(monkeypatch):
+    """Keep long polls from timing out, and return an event that is set once a poll is waiting."""
+    started, poll_snapshot = asyncio.Event(), ServiceCache.poll_snapshot
+
+    async def poll_without_timeout(cache, cached, revision, _timeout):
+        started.set()
+        return await poll_snapshot(cache, cached, revision, NEVER)
+
+    monkeypatch.setattr(ServiceCache, "poll_snapshot", poll_without_timeout)
+    return started
+
+
+async def test_long_poll_returns_when_the_list_changes(registry, run, instance, poll_started):
     async with run(registry.address) as caller:
         _, found = await caller.get("/services/orders")
         polling = asyncio.create_task(caller.get(f"/services/orders?wait=30s&revision={found['revision']}"))
+        await asyncio.wait_for(poll_started.wait(), TIMEOUT)
         await asyncio.sleep(0.05)
         assert not polling.done()
         await registry.push("orders", instance())
@@ -110,7 +125,7 @@ async def test_long_poll_times_out_with_the_same_list(registry, run):
         assert response.status == 304
 
 
-async def test_long_poll_does_not_delay_the_shutdown(registry, run):
+async def test_long_poll_does_not_delay_the_shutdown(registry, run, poll_started):
     async with aiohttp.ClientSession() as http:
 
         async def poll(port, revision):
@@ -121,6 +136,7 @@ async def test_long_poll_does_not_delay_the_shutdown(registry, run):
         async with run(registry.address) as caller:
             _, found = await caller.get("/services/orders")
             polling = asyncio.create_task(poll(caller.sidecar.lookup_port, found["revision"]))
+            await asyncio.wait_for(poll_started.wait(), TIMEOUT)
             await asyncio.sleep(0.05)
             assert not polling.done()
         assert await asyncio.wait_for(polling, TIMEOUT) == found
@@ -360,7 +376,7 @@ async def test_lookup_waits_for_the_registry(registry, run, instance, service):
     address = registry.address
     registry.lists[service("orders")] = [instance()]
     await registry.stop()
-    async with run(address, first_lookup_timeout=10.0) as caller:
+    async with run(address) as caller:
         asking = asyncio.create_task(caller.get("/services/orders"))
         await asyncio.sleep(0.05)
         assert not asking.done()

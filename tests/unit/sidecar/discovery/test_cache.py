@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 import pytest
 from tests.support.programs.retained_memory import measure_retained_mib
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import NEVER, TIMEOUT
 
 from rollbook import events, protocol, selector
 from rollbook.errors import Problem
@@ -56,7 +56,7 @@ class FakeDiscoveryClient:
 
 
 class CacheHarness:
-    def __init__(self, *, max_services=1000, timeout=2.0):
+    def __init__(self, *, max_services=1000, timeout=NEVER):
         self.client = FakeDiscoveryClient()
         self.now = 100.0
         self.cache = ServiceCache(
@@ -105,7 +105,7 @@ async def test_without_a_connection_only_the_first_lookup_waits(service, instanc
     harness.client.connected = False
     with pytest.raises(Problem):
         await harness.cache.wait_for_initial_list(service("orders"))
-    harness.cache._first_list_timeout = 3600.0
+    harness.cache._first_list_timeout = NEVER
     with pytest.raises(Problem) as refused:
         await asyncio.wait_for(harness.cache.wait_for_initial_list(service("orders")), TIMEOUT)
     assert refused.value.code == "registry_unreachable"
@@ -268,14 +268,14 @@ async def test_cache_age_is_the_time_since_the_last_contact(harness):
 
 async def test_poll_with_an_outdated_revision_returns_immediately(harness, service):
     cached = await harness.load_service(service("orders"))
-    assert await harness.cache.poll_snapshot(cached, "older", 3600.0) is cached.current_snapshot
+    assert await harness.cache.poll_snapshot(cached, "older", NEVER) is cached.current_snapshot
 
 
 async def test_poll_waits_for_a_change(harness, service, instance):
     orders = service("orders")
     cached = await harness.load_service(orders)
     waiting = asyncio.create_task(
-        harness.cache.poll_snapshot(cached, cached.current_snapshot.revision, 3600.0)
+        harness.cache.poll_snapshot(cached, cached.current_snapshot.revision, NEVER)
     )
     await asyncio.sleep(0)
     assert not waiting.done()
@@ -294,7 +294,7 @@ async def test_poll_times_out_with_the_same_list(harness, service):
 async def test_closing_ends_all_waits(harness, service):
     cached = await harness.load_service(service("orders"))
     polling = asyncio.create_task(
-        harness.cache.poll_snapshot(cached, cached.current_snapshot.revision, 3600.0)
+        harness.cache.poll_snapshot(cached, cached.current_snapshot.revision, NEVER)
     )
     lookup = asyncio.create_task(harness.cache.wait_for_initial_list(service("other")))
     await asyncio.sleep(0)

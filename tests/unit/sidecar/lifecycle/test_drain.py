@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import aiohttp
 import pytest
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook.events import Connected, Disconnected
@@ -357,8 +357,7 @@ async def test_idle_connections_do_not_block_the_hooks(harness, monkeypatch):
             held.append((reader, writer))
         assert (await client.get("/startup")).status == 200
         ends = [asyncio.create_task(reader.read()) for reader, _ in held]
-        await asyncio.wait(ends[:16], timeout=5)
-        assert sum(end.done() for end in ends) >= 16
+        await until(lambda: sum(end.done() for end in ends) >= 16)
         harness.client.barrier_opens.set()
         assert (await waiting).status == 200
     for end, (_, writer) in zip(ends, held, strict=True):

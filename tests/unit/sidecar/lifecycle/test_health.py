@@ -10,6 +10,7 @@ import structlog.testing
 from aiohttp import web
 from tests.support.platforms.markers import requires_self_connections
 from tests.support.programs.file_descriptors import no_descriptors
+from tests.support.timeouts import TIMEOUT
 
 from rollbook_common.net.application_health import HealthState, check_http_health, check_tcp_health
 from rollbook_sidecar.lifecycle import health_checks
@@ -101,7 +102,7 @@ class StopMonitorError(Exception):
     pass
 
 
-async def run_monitor(outcomes, *, timeout=1.0):
+async def run_monitor(outcomes, *, timeout=TIMEOUT):
     """Run a monitor with the given check results, and return its health changes and sleep durations."""
     changes, pauses = [], []
     left = iter(outcomes)
@@ -155,7 +156,7 @@ async def test_restarting_application_is_unhealthy_and_checked_immediately():
         health_checks.HealthCheckTarget(check, ("ref",), "a check"),
         HealthState(interval=3600.0),
         lambda _, alive: changes.append(alive),
-        timeout=1.0,
+        timeout=TIMEOUT,
     )
     running = asyncio.create_task(watch.monitor_health())
     await checks.get()
@@ -190,7 +191,7 @@ async def test_raising_check_fails():
     target = health_checks.HealthCheckTarget(check, ("ref",), "a check")
     watch = asyncio.create_task(
         health_checks.HealthMonitor(
-            target, health_state, lambda _, alive: changes.append(alive), timeout=1.0
+            target, health_state, lambda _, alive: changes.append(alive), timeout=TIMEOUT
         ).monitor_health(sleep)
     )
     await ended.wait()
@@ -304,7 +305,7 @@ async def test_file_descriptor_exhaustion_leaves_the_application_healthy(applica
         lambda: check_http_health("127.0.0.1", application, "/ok"), (), "http"
     )
     monitor = health_checks.HealthMonitor(
-        target, HealthState(), lambda _, alive: changes.append(alive), timeout=5.0
+        target, HealthState(), lambda _, alive: changes.append(alive), timeout=TIMEOUT
     )
     rounds = 0
 

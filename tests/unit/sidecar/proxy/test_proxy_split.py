@@ -169,7 +169,7 @@ async def test_split_survives_a_restart_during_a_registry_outage(
     proxy, registry, instances, free_port, tmp_path
 ):
     registry.balancing = split(100)
-    settings = {"cache_dir": tmp_path, "lookup_port": free_port(), "first_lookup_timeout": 5.0}
+    settings = {"cache_dir": tmp_path, "lookup_port": free_port()}
     for _ in range(2):
         async with proxy(*instances, **settings) as caller:
             assert await call(port_of(caller), 10) == {"v2": 10}
