@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+from tests.support.timeouts import TIMEOUT
+
 
 class RecordSink(dict):
     """Holds the current records, and logs each batch of changes in ``calls``."""
 
-    def __init__(self, *, timeout: float = 10) -> None:
+    def __init__(self, *, timeout: float = TIMEOUT) -> None:
         self.calls: list[dict[str, bytes | None]] = []
         self._timeout = timeout
         self._changed = asyncio.Event()

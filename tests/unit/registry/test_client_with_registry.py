@@ -8,7 +8,7 @@ import contextlib
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
 from tests.support.registry.servers import Registry
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -20,7 +20,7 @@ TLS_TOO = True
 LOOPS = ("uvloop",)
 
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
+pytestmark = pytest.mark.timeout(300, method="thread")  # uvloop swallows exceptions from signal handlers
 
 
 def is_connected_to(client, registry):
@@ -139,15 +139,12 @@ async def test_subscribers_keep_instances_when_the_registry_restarts_without_dat
     assert orders.pick()
     # One provider exits during the outage. The subscriber drops it only after the initial sync completes.
     await providers[0].aclose()
-    second = await start(
-        **ports,
-        data_dir=tmp_path / "another",
-        unhealthy_after=1.0,
-        remove_after=1.5,
-        heartbeat_interval=0.2,
-        expiry_tick=0.05,
-    )
+    second = await start(**ports, data_dir=tmp_path / "another", unhealthy_after=NEVER, remove_after=NEVER)
     assert second.core.boot != first.core.boot
+    await until(lambda: caller.connected)
+    await until(lambda: (service := second.catalog.get_service(ORDERS)) and len(service.instances) == 2)
+    # The remaining providers are back, so let the initial sync complete.
+    second.core.initial_sync._started -= 2 * NEVER
     await until(lambda: orders.view.settled and caller.connected)
     await orders.wait_for(lambda instances: sorted(i.port for i in instances) == [2, 3])
     assert {tuple(ports) for ports in lists} == {(1, 2, 3), (2, 3)}

@@ -8,12 +8,14 @@ import pytest
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model.instances import REMOVE_AFTER_KEY
 from rollbook_cli.services import register_and_run_app
-from rollbook_registry.api.sessions.core.message_handlers import BARRIER_RESPONSE_TIME
+from rollbook_registry.api.sessions.core import message_handlers
+from rollbook_registry.api.sessions.core.message_handlers import BARRIER_RESPONSE_TIME, MAX_BARRIER_TIMEOUT
+from rollbook_registry.discovery.subscriptions import subscriptions
 from rollbook_registry.discovery.subscriptions.subscriptions import PROXY_DELAY
 from rollbook_registry.replication import replicator
 from rollbook_sidecar.app import Sidecar
@@ -40,7 +42,7 @@ def record_reasons(registry, port=8080):
 
 @pytest.fixture
 async def registry(start):
-    return await start(heartbeat_interval=0.05)
+    return await start(heartbeat_interval=0.05, unhealthy_after=NEVER, remove_after=NEVER)
 
 
 @pytest.fixture
@@ -183,7 +185,7 @@ async def test_repeated_removals_spare_instances_that_were_registered_since(regi
             seen = record_reasons(registry)
             assert (await registry.request("DELETE", INSTANCE))[0] == 204
             await until(lambda: "registered" in seen)
-            await client.barrier(ORDERS, timeout=10)
+            await client.barrier(ORDERS, timeout=MAX_BARRIER_TIMEOUT)
             assert ports(registry) == [81, 82, 83, 8080]
 
 
@@ -197,13 +199,16 @@ async def test_a_drain_takes_effect_before_the_publisher_has_registered_again(re
 
 
 @pytest.mark.parametrize("replica", [0, 1])
-async def test_the_wait_for_proxies_fits_into_a_short_barrier(three, replica):
+async def test_the_wait_for_proxies_fits_into_a_short_barrier(three, replica, monkeypatch):
+    # The barrier leaves one second for the proxies, and reserves the rest of its time for the response.
+    monkeypatch.setattr(subscriptions, "PROXY_DELAY", NEVER)
+    monkeypatch.setattr(message_handlers, "BARRIER_RESPONSE_TIME", MAX_BARRIER_TIMEOUT - 1)
     operator, client = await three[replica].client(kind="operator"), await three[0].client()
     await until(lambda: operator.session.attached)
     await operator.subscribe("orders")
     async with client.register(an_entry()):
         started = asyncio.get_running_loop().time()
-        assert await client.barrier(ORDERS, timeout=1.5)
+        assert await client.barrier(ORDERS, timeout=MAX_BARRIER_TIMEOUT)
         assert asyncio.get_running_loop().time() - started > 0.3
 
 

@@ -17,7 +17,7 @@ import pytest
 from tests.support.console.html_client import visitor
 from tests.support.nacos.grpc_client import an_instance, connected
 from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.client import Client
@@ -145,6 +145,7 @@ async def stack(registry):
 @pytest.mark.parametrize(
     "kind", ["password", "deletion", "demotion", "logout", "all sessions", "key", "expiry"]
 )
+@pytest.mark.usefixtures("endless_long_polls")
 async def test_a_revocation_ends_every_kind_of_connection(registry, stack, kind):
     server, expires = registry.server, kind == "expiry"
     await server.logins.users.update_user("ann", by=ROOT, admin=True)
@@ -206,6 +207,7 @@ async def test_a_session_with_a_password_survives_a_new_key_but_not_a_change_to_
         assert (await session.receive(timeout=TIMEOUT)).data == 4005
 
 
+@pytest.mark.usefixtures("endless_long_polls")
 async def test_logging_out_ends_the_live_updates_of_that_browser(registry):
     async with visitor(registry) as browser:
         await browser.log_in("root", SECRET)
@@ -279,7 +281,14 @@ async def test_a_client_that_renews_its_token_keeps_its_instance_and_its_subscri
 
 async def test_losing_write_access_ends_registrations_until_it_is_granted_again(start):
     registry = await start_with_users(
-        lambda **auth: start(nacos_grpc=True, grpc_port=0, service_roles=True, **auth)
+        lambda **auth: start(
+            nacos_grpc=True,
+            grpc_port=0,
+            service_roles=True,
+            unhealthy_after=NEVER,
+            remove_after=NEVER,
+            **auth,
+        )
     )
 
     async def grant(access):
@@ -312,6 +321,7 @@ async def test_losing_write_access_ends_registrations_until_it_is_granted_again(
         await until(lambda: ports() == {80, 8080})
 
 
+@pytest.mark.usefixtures("endless_long_polls")
 async def test_losing_read_access_ends_the_live_updates_of_a_configuration(registry, stack):
     role = RoleRecord(users=("ann",), grants=(Grant(access="read", namespace="*"),))
     await registry.server.roles.update_role("team", lambda _: role, by=ROOT)

@@ -93,9 +93,10 @@ async def expect_rejection(verifier, token):
 
 
 async def test_valid_token_identifies_its_pod(verifier, key, server):
+    before = time.time()
     who = await verifier.authenticate_service_account(key.token(expires=600.0))
     assert (who.role, who.pod_uid, who.name) == (Role.POD, "u", "shop/default (orders-1)")
-    assert abs(who.expires - time.time() - 600) < 10
+    assert before - 10 < who.expires - 600 < time.time() + 10
     operator = await verifier.authenticate_service_account(key.token(account="rollbook/operator", uid="op"))
     assert operator.role is Role.OPERATOR
     unbound = await verifier.authenticate_service_account(key.token(uid=""))

@@ -11,7 +11,7 @@ from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
-from tests.support.timeouts import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key
@@ -85,7 +85,7 @@ async def test_anonymous_client_is_named_after_its_instance(registry):
 
 
 async def test_clients_of_all_replicas_are_listed(tmp_path, monkeypatch):
-    monkeypatch.setattr("rollbook_registry.api.http.configs.clients.REPLICA_TIMEOUT", 1.0)
+    monkeypatch.setattr("rollbook_registry.api.http.configs.clients.REPLICA_TIMEOUT", TIMEOUT)
     async with replicas(tmp_path, 3) as cluster:
         first, second = await cluster.ready(0, 1)
         for replica in (first, second, second):
@@ -96,6 +96,7 @@ async def test_clients_of_all_replicas_are_listed(tmp_path, monkeypatch):
         assert sorted(client["replica"] for client in found["clients"]) == [0, 1, 1]
         # Simulate a replica that runs the first release, which ignores client queries.
         second.replication._protocol.client_queries.handle_request = lambda *_: None
+        monkeypatch.setattr("rollbook_registry.api.http.configs.clients.REPLICA_TIMEOUT", 0.1)
         found = await clients(first)
         assert (found["total"], found["silent_replicas"]) == (1, [1, 2])
 

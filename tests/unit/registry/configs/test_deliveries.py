@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from tests.support.configs.config_center import KEY
 from tests.support.registry.replicas import replicas
 from tests.support.sidecar.config_delivery import running_application, running_sidecar, wait_for_states
-from tests.support.timeouts import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook._session.core.state import SessionState
@@ -198,7 +198,7 @@ async def test_another_replica_reports_the_status(tmp_path):
         assert (found["current"], found["delivered"], found["clients"][0]["reason"]) == (1, 0, "status 500")
         report = (await second.request("GET", "/config-deliveries"))[1]
         assert [(p["pod"], p["reason"]) for p in report["problems"]] == [("pod-1", "status 500")]
-        assert (await second.replication.ask_deliveries(timeout=60))[0].missing_configs == [str(KEY)]
+        assert (await second.replication.ask_deliveries(timeout=TIMEOUT))[0].missing_configs == [str(KEY)]
         await first.stop()
         assert (await second.request("GET", "/config-deliveries"))[1]["silent_replicas"] == [0]
 

@@ -15,6 +15,7 @@ import structlog
 from tests.support.console.config_reviews import APP, KEY, find_version, start_with_team
 from tests.support.console.html_client import visitor
 from tests.support.registry.logins import SECRET
+from tests.support.timeouts import LONG_TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -163,7 +164,7 @@ async def test_the_copied_command_runs_and_names_the_reviewed_proposal(registry,
         tmp_path / "login",
         *words,
     )
-    result = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=120)
+    result = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=LONG_TIMEOUT)
     assert b"nothing can be verified" in result.stderr
     _, proposal, _ = await registry.request("GET", f"/configs/{data_id}/proposal", token=registry.root)
     assert f"--etag={proposal['etag']}" in words

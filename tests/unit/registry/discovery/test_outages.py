@@ -15,7 +15,7 @@ from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry, key_of
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
-from tests.support.timeouts import until
+from tests.support.timeouts import NEVER, until
 
 from rollbook import protocol
 from rollbook.model.records import PersistentInstance, ServiceSettings
@@ -269,7 +269,9 @@ async def test_nacos_udp_subscribers_count(registry):
 
 
 async def test_a_grpc_client_that_closes_its_channel_is_not_an_outage(start):
-    registry = await start(nacos_grpc=True, grpc_port=0)
+    registry = await start(
+        nacos_grpc=True, grpc_port=0, nacos_reconnection=NEVER, unhealthy_after=NEVER, remove_after=NEVER
+    )
     # After a stall, which a busy machine can cause, the registry would keep the client's instance.
     registry.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
     async with connected(registry.server.grpc_port) as client:

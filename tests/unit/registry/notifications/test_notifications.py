@@ -21,7 +21,7 @@ from tests.support.network.ports import free_port
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import starter
-from tests.support.timeouts import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook_registry.notifications import event_queue, sender
@@ -318,7 +318,7 @@ async def test_a_stuck_receiver_delays_no_write_and_the_queue_is_bounded(
 
 @pytest.mark.parametrize("recovers", [True, False])
 async def test_shutdown_flushes_the_queue_without_hanging(receiver, tmp_path, monkeypatch, recovers):
-    monkeypatch.setattr(sender, "FLUSH_TIMEOUT", 30 if recovers else 0.05)
+    monkeypatch.setattr(sender, "FLUSH_TIMEOUT", TIMEOUT if recovers else 0.05)
     monkeypatch.setattr(sender, "REQUEST_TIMEOUT", 600)
     receiver.is_open.clear()
     async with starter(tmp_path) as start:

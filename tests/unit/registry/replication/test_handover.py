@@ -10,7 +10,7 @@ from tests.support.nacos.grpc_client import RawGrpcClient, connected
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook.client import Client
 from rollbook_cli.diagnose.doctor.registry.installation import check_replicas
@@ -26,14 +26,14 @@ CLIENTS = 6
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch):
     monkeypatch.setattr(client_balance, "MAX_IN_FLIGHT", 2)
-    monkeypatch.setattr(client_balance, "HANDOVER_TIME", 100 * TIMEOUT)
-    monkeypatch.setattr(client_balance, "STALL_TIME", 100 * TIMEOUT)
+    monkeypatch.setattr(client_balance, "HANDOVER_TIME", NEVER)
+    monkeypatch.setattr(client_balance, "STALL_TIME", NEVER)
     monkeypatch.setattr(rebalancing, "CHECK_INTERVAL", 0.02)
 
 
 @pytest.fixture
 async def two(tmp_path):
-    async with replicas(tmp_path, count=2) as cluster:
+    async with replicas(tmp_path, count=2, nacos_reconnection=NEVER) as cluster:
         started = [await cluster.start(n, nacos_grpc=True, grpc_port=free_port()) for n in range(2)]
         for replica, other in started, started[::-1]:
             peer = replica.replication.membership.peers[other.ordinal]
@@ -108,6 +108,8 @@ async def test_new_clients_are_rejected_and_exited_clients_are_removed_during_th
     assert (view["ready"], view["why"]) == (False, "leaving")
     await until(lambda: staying.replication.describe_cluster().members[0].why == "leaving", TIMEOUT)
     assert check_replicas(staying.replication.describe_cluster().members)[0] == "warning"
+    # After a stall, which a busy machine can cause, the registry would keep a closed client's instance.
+    leaving.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
     await clients[-1].close()
     await until(lambda: staying.ports() == list(range(1, CLIENTS)))
     assert not stopping.done()

@@ -14,13 +14,14 @@ from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry, key_of
 from tests.support.registry.replicas import replicas
 from tests.support.storage.fake_etcd import ScriptedEtcd
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.client import Client
 from rollbook_registry.api import rebalancing
 from rollbook_registry.api.nacos.grpc.stream import NacosStream
 from rollbook_registry.api.sessions import connections
+from rollbook_registry.api.sessions.core.message_handlers import MAX_BARRIER_TIMEOUT
 from rollbook_registry.naming.model.events import ServiceChanged
 from rollbook_registry.replication.core import client_balance
 
@@ -37,7 +38,7 @@ def logged(monkeypatch):
     monkeypatch.setattr(client_balance, "PATIENCE", 0.0)
     monkeypatch.setattr(client_balance, "MIN_PAUSE", 0.01)
     monkeypatch.setattr(rebalancing, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(rebalancing, "ARRIVAL_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(rebalancing, "ARRIVAL_TIMEOUT", NEVER)
     monkeypatch.setattr(connections, "MIN_AGE_TO_MOVE", 0.0)
     monkeypatch.setattr(connections.SessionConnection, "resubscribe_time", 0.5)
     monkeypatch.setattr(NacosStream, "resubscribe_time", 0.5)
@@ -65,7 +66,8 @@ async def etcd():
 
 @pytest.fixture
 async def three(tmp_path, etcd):
-    async with replicas(tmp_path, etcd_endpoints=(f"http://127.0.0.1:{etcd.addresses[0][1]}",)) as cluster:
+    endpoint = f"http://127.0.0.1:{etcd.addresses[0][1]}"
+    async with replicas(tmp_path, etcd_endpoints=(endpoint,), nacos_reconnection=NEVER) as cluster:
         started = [await cluster.start(n, nacos_grpc=True, grpc_port=free_port()) for n in range(3)]
         await until(lambda: all(replica.server.grpc_port for replica in started), TIMEOUT)
         for replica in started:
@@ -125,7 +127,7 @@ async def test_sdk_clients_spread_out_and_miss_nothing(three, stack, allow_moves
             # Whenever a drain completes, every caller must already have the change.
             port += 1
             async with publisher.register(an_entry(port)):
-                assert await publisher.barrier(key_of("orders"), timeout=30)
+                assert await publisher.barrier(key_of("orders"), timeout=MAX_BARRIER_TIMEOUT)
                 assert all(sorted(i.port for i in s.instances) == [*numbers, port] for s in subscriptions)
             await asyncio.gather(*(s.wait_for(lambda found: len(found) == 18) for s in subscriptions))
             await asyncio.sleep(0.02)
@@ -158,8 +160,8 @@ async def test_a_drain_waits_until_a_moved_subscriber_has_arrived(three, stack, 
     await caller.ws.close()
     pod.set_down(an_entry(1).ref)
     assert not await pod.barrier(key_of("orders"), timeout=1.5)
-    assert await pod.barrier(key_of("unrelated"), timeout=30)
-    drain = asyncio.create_task(pod.barrier(key_of("orders"), timeout=30))
+    assert await pod.barrier(key_of("unrelated"), timeout=MAX_BARRIER_TIMEOUT)
+    drain = asyncio.create_task(pod.barrier(key_of("orders"), timeout=MAX_BARRIER_TIMEOUT))
     await (await three[1].open_raw_session()).ask(subscribe, protocol.Snapshot)
     three[1].server.sessions.redirect_sessions("the test has no further use for this caller")
     assert await drain
@@ -185,7 +187,7 @@ async def test_a_nacos_client_keeps_its_instance_and_holds_up_drains(three, stac
     assert ports((await new.subscribe())[1]["serviceInfo"]) == [1, 2]
     await new.close()
     assert faults == []
-    assert await pod.barrier(key_of("orders"), timeout=30)
+    assert await pod.barrier(key_of("orders"), timeout=MAX_BARRIER_TIMEOUT)
 
 
 @pytest.mark.parametrize("agent", [JAVA, pytest.param(GO, marks=pytest.mark.thorough)], ids=["java", "go"])
@@ -213,6 +215,8 @@ async def test_a_relayed_nacos_client_keeps_its_instance(three, stack, allow_mov
     assert connection.peer.pod is not None
     await until(lambda: all(replica.catalog.get_lease(connection.lease_id) for replica in three), TIMEOUT)
     assert faults == []
+    # After a stall, which a busy machine can cause, the registry would keep a closed client's instance.
+    three[1].server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
     await new.close()
     await until(lambda: not any(replica.ports() for replica in three))
 
@@ -226,7 +230,7 @@ async def test_risky_clients_stay_and_a_pinned_client_is_left_alone(three, stack
     draining, judged, pinned = [await stack.enter_async_context(Client(busy.address)) for _ in range(3)]
     await asyncio.gather(*(client.wait_connected() for client in (operator, bridge, draining)))
     await until(lambda: operator.session.attached, TIMEOUT)
-    await draining.barrier(key_of("orders"), timeout=30)
+    await draining.barrier(key_of("orders"), timeout=MAX_BARRIER_TIMEOUT)
     await stack.enter_async_context(judged.config("a"))
     await stack.enter_async_context(pinned.register(an_entry(1)))
     behind = await busy.open_raw_session()

@@ -13,7 +13,7 @@ import structlog
 from tests.support.platforms.markers import requires_loopback_range
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.client import Client
@@ -21,6 +21,7 @@ from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod_report
 from rollbook_common.program import log_throttle
 from rollbook_common.program.log_throttle import LogThrottle
+from rollbook_registry.api.sessions.core.message_handlers import MAX_BARRIER_TIMEOUT
 from rollbook_registry.naming.model.leases import PodRecord
 from rollbook_registry.replication import peer_connections
 from rollbook_registry.replication.core import peer_handshake
@@ -90,7 +91,8 @@ async def test_a_terminating_pod_is_rejected_by_all_replicas(nodes):
 # --- Plain HTTP clients --------------------------------------------------------------------------------
 
 
-async def test_http_clients_may_use_any_replica(nodes):
+async def test_http_clients_may_use_any_replica(cluster):
+    nodes = await cluster.ready(unhealthy_after=NEVER, remove_after=NEVER)
     assert (await nodes[0].request("POST", INSTANCES, json=BODY))[0] == 201
     await until(lambda: all(r.ports() == [8080] for r in nodes))
     assert [await send_heartbeat(r) for r in nodes] == [202] * 3
@@ -119,7 +121,8 @@ async def test_a_registrant_loses_its_claim_when_a_pod_registers_at_another_repl
     assert [await call(nodes[0], "127.0.0.8", method) for method in ("POST", "DELETE")] == [403, 403]
 
 
-async def test_nacos_clients_may_deregister_at_another_replica(cluster, nodes):
+async def test_nacos_clients_may_deregister_at_another_replica(cluster):
+    nodes = await cluster.ready(unhealthy_after=NEVER, remove_after=NEVER)
     query = "serviceName=orders&ip=10.0.0.1&port=8080"
 
     async def nacos(replica, method, path):
@@ -376,7 +379,8 @@ async def test_secret_can_be_rotated_while_replicas_run(cluster):
 @pytest.mark.parametrize(
     "sent", [b"", b"\x00", b"\xff" * 100, b"\x81\xa5nonce\xc4\x01a"], ids=["nothing", "null", "noise", "odd"]
 )
-async def test_invalid_handshakes_are_rejected(nodes, sent):
+async def test_invalid_handshakes_are_rejected(nodes, sent, monkeypatch):
+    monkeypatch.setattr(peer_connections, "HANDSHAKE_TIMEOUT", NEVER)
     async with (
         aiohttp.ClientSession() as http,
         http.ws_connect(f"http://{nodes[0].address}/peers") as ws,
@@ -406,7 +410,7 @@ async def test_unauthenticated_clients_cannot_send_large_messages(nodes):
 
 async def test_idle_handshakes_do_not_block_replicas(cluster, monkeypatch):
     # The idle handshakes never time out, so a replica can connect only by displacing one of them.
-    monkeypatch.setattr(peer_connections, "HANDSHAKE_TIMEOUT", 3600.0)
+    monkeypatch.setattr(peer_connections, "HANDSHAKE_TIMEOUT", NEVER)
     first = await cluster.start(0)
     async with aiohttp.ClientSession() as http, contextlib.AsyncExitStack() as idle:
         for _ in range(2 * MAX_PENDING_HANDSHAKES):
@@ -452,7 +456,7 @@ async def test_a_barrier_waits_for_subscribers_of_all_replicas(nodes):
     await reader.say(protocol.Ack(service="orders", revision=first.revision))
     await provider.ask(protocol.Deregister(id=2, entries=[a_ref(8080)]), protocol.Done)
     await provider.say(
-        protocol.Barrier(id=3, services=[ORDERS], timeout=20.0),
+        protocol.Barrier(id=3, services=[ORDERS], timeout=MAX_BARRIER_TIMEOUT),
         protocol.Barrier(id=4, services=[ORDERS], timeout=0.3),
     )
     short = await provider.hear(protocol.Done)
@@ -467,7 +471,7 @@ async def test_a_barrier_does_not_wait_for_a_lost_replica(nodes):
     provider = await nodes[0].open_raw_session()
     await provider.attach("a")
     nodes[2].halt_replication()
-    await provider.say(protocol.Barrier(id=1, services=[ORDERS], timeout=20.0))
+    await provider.say(protocol.Barrier(id=1, services=[ORDERS], timeout=MAX_BARRIER_TIMEOUT))
     done = await provider.hear(protocol.Done)
     assert (done.id, done.complete) == (1, True)
 

@@ -62,7 +62,8 @@ async def open_store(tmp_path):
     async def open_store(*urls, memory=None, directory="data", access=None, **options):
         path = tmp_path / directory
         path.mkdir(exist_ok=True)
-        options = {"timeout": 5.0, "answer_timeout": 0.5, "check_interval": 0.1, "start_wait": 5.0} | options
+        timeouts = {"timeout": TIMEOUT, "answer_timeout": TIMEOUT, "start_wait": TIMEOUT}
+        options = timeouts | {"check_interval": 0.1} | options
         store = EtcdStore(
             access or EtcdAccess(endpoints=urls), prefix="/rollbook/", directory=path, **options
         )
@@ -644,7 +645,8 @@ async def test_a_conditional_write_without_a_response_commits_exactly_once(
     etcd, serve, open_store, fault, old, new
 ):
     etcd.commit(put(a=old))
-    store, memory = await open_store(*[(await serve(name))[0] for name in ("m1", "m2")], timeout=2.0)
+    urls = [(await serve(name))[0] for name in ("m1", "m2")]
+    store, memory = await open_store(*urls, timeout=2.0 if fault == "hang" else TIMEOUT)
     revision = etcd.revision
     etcd.faults[TXN] = [fault]
     await store.write_batch([KeyChange("a", new), KeyChange("history", b"x")], expect={"a": old})
@@ -746,7 +748,7 @@ async def test_store_fails_over_when_a_member_stops(etcd, serve, open_store):
 
 async def test_watch_fails_over_when_a_member_hangs(etcd, serve, open_store):
     urls = [(await serve(name))[0] for name in ("m1", "m2")]
-    _, memory = await open_store(*urls)
+    _, memory = await open_store(*urls, answer_timeout=0.5)
     etcd.watches_stalled = True
     etcd.faults[RANGE] = ["hang"]
     async with asyncio.timeout(TIMEOUT):
@@ -953,7 +955,7 @@ async def test_a_page_that_runs_into_large_records_is_abandoned(etcd, serve, ope
         json_codec, "decode_range_response", lambda data: sizes.append(len(data)) or decode(data)
     )
     url, _ = await serve()
-    _, memory = await open_store(url, answer_timeout=5.0)
+    _, memory = await open_store(url)
     assert memory == records | {"c": b"v" * 100_000}
     # Only the one record that exceeds the limit by itself needs a larger response.
     assert sum(size > 40_000 for size in sizes) == 1

@@ -524,14 +524,14 @@ async def test_a_hanging_disk_delays_writers_only_until_the_timeout(open_store):
     release = threading.Event()
     entered = run_on_database_thread(store, lambda _: release.wait(TIMEOUT))
     first = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
-    assert await asyncio.to_thread(entered.wait, 5)
+    assert await asyncio.to_thread(entered.wait, TIMEOUT)
     second = asyncio.create_task(store.write_batch([KeyChange("b", b"1")]))
     assert "may still be committed" in await expect_error(first, "store_unavailable")
     # Waiting writes were withdrawn, and will never be committed.
     assert "may still be committed" not in await expect_error(second, "store_unavailable")
     assert counted == [StoreOutcome.TIMEOUT, StoreOutcome.TIMEOUT]
     assert store.failure is StoreOutcome.TIMEOUT
-    store._timeout = 10.0
+    store._timeout = TIMEOUT
     release.set()
     assert await store.read_value("a") == b"1"
     assert await store.read_value("b") is None
@@ -544,7 +544,7 @@ async def test_too_many_waiting_writes_are_rejected_immediately(open_store, monk
     release = threading.Event()
     entered = run_on_database_thread(store, lambda _: release.wait(TIMEOUT))
     first = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
-    assert await asyncio.to_thread(entered.wait, 5)
+    assert await asyncio.to_thread(entered.wait, TIMEOUT)
     waiting = [asyncio.create_task(store.write_batch([KeyChange(f"k{n}", b"")])) for n in range(3)]
     await asyncio.sleep(0)
     assert "overloaded" in await expect_error(store.write_batch([KeyChange("z", b"")]), "store_unavailable")

@@ -15,9 +15,10 @@ from tests.support.network.certificates import Authority
 from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.servers import starter
-from tests.support.timeouts import LONG_TIMEOUT, until
+from tests.support.timeouts import LONG_TIMEOUT, NEVER, until
 
 from rollbook import Client
+from rollbook_registry.naming.model import overloads
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.transport.core import admission
 from rollbook_registry.transport.core.admission import (
@@ -157,7 +158,10 @@ async def test_plaintext_grpc_clients_wait_for_admission_too(start, monkeypatch)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flooded", ["grpc_port", "session_port"])
-async def test_silent_connections_to_another_port_do_not_keep_a_dead_http_instance(start, flooded):
+async def test_silent_connections_to_another_port_do_not_keep_a_dead_http_instance(
+    start, flooded, monkeypatch
+):
+    monkeypatch.setattr(overloads, "MAX_PAUSE", NEVER)
     registry = await start(
         nacos_grpc=True, grpc_port=0, heartbeat_interval=0.5, unhealthy_after=2, remove_after=3
     )

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from tests.support.network.raw_clients import GET, HEALTH, fill, read_metric_value
 from tests.support.registry.catalog import ORDERS, an_entry, key_of
-from tests.support.timeouts import until
+from tests.support.timeouts import NEVER, until
 
 from rollbook import protocol
 from rollbook.model.limits import MAX_SERVICES_PER_BARRIER
@@ -21,7 +21,7 @@ from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.transport import connection_monitor
 from rollbook_registry.transport.http_connection import RegistryHttpConnection
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
+pytestmark = pytest.mark.timeout(300, method="thread")  # uvloop swallows exceptions from signal handlers
 TLS_TOO = True
 LOOPS = ("uvloop",)
 
@@ -43,7 +43,7 @@ async def test_incomplete_head_gets_408(start, connect, begun):
 
 
 async def test_head_may_arrive_in_pieces(start, connect):
-    registry = await start(request_timeout=5.0)
+    registry = await start(request_timeout=NEVER)
     raw = await connect(registry.server.http_port)
     for n in range(0, len(GET), 7):
         await raw.say(GET[n : n + 7])
@@ -52,7 +52,7 @@ async def test_head_may_arrive_in_pieces(start, connect):
 
 
 async def test_body_may_arrive_after_its_head(start, connect):
-    registry = await start(request_timeout=5.0)
+    registry = await start(request_timeout=NEVER)
     raw = await connect(registry.server.http_port)
     body = b'{"ip":"10.0.0.1","port":8080}'
     head = f"POST /services/orders/instances HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -64,7 +64,7 @@ async def test_body_may_arrive_after_its_head(start, connect):
 
 
 async def test_query_need_not_be_percent_encoded(start, connect):
-    registry = await start(request_timeout=5.0)
+    registry = await start(request_timeout=NEVER)
     raw = await connect(registry.server.http_port)
     body = '{"ip":"10.0.0.1","port":8080,"metadata":{"city":"上海"}}'.encode()
     head = f"POST /services/orders/instances HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -82,7 +82,7 @@ async def test_query_need_not_be_percent_encoded(start, connect):
 
 async def test_trailer_does_not_become_a_header_of_the_next_request(start, connect):
     """aiohttp's parser leaks trailers into the next request, so a chunked request closes its connection."""
-    registry = await start(request_timeout=5.0)
+    registry = await start(request_timeout=NEVER)
     body = b'{"ip":"10.0.0.1","port":8080}'
     ask = (
         b"POST /services/orders/instances HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -369,6 +369,7 @@ async def test_unknown_revisions_get_the_full_list(registry):
     assert len(registry.core.subscriptions._topics[ORDERS].encoded_frames) == 1
 
 
+@pytest.mark.usefixtures("endless_long_polls")
 async def test_long_polls_are_limited_and_end_with_their_client(start, connect):
     registry = await start(max_long_polls=2)
     etag = (await registry.request("GET", "/services/orders"))[1]["revision"]

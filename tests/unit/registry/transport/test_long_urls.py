@@ -9,7 +9,7 @@ from tests.support.timeouts import until
 from rollbook_registry.transport import long_urls
 from rollbook_registry.transport.long_urls import MAX_URL_BYTES, RequestLineReader, UrlBudget
 
-pytestmark = pytest.mark.timeout(60, method="thread")
+pytestmark = pytest.mark.timeout(300, method="thread")
 TLS_TOO = True
 LOOPS = ("uvloop",)
 

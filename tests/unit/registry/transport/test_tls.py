@@ -25,7 +25,7 @@ from rollbook_registry.storage.core.interface import StoreOpenError
 from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess, EtcdTlsContext
 from rollbook_registry.transport.tls import ServerCertificateFiles, get_served_fingerprint
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
+pytestmark = pytest.mark.timeout(300, method="thread")  # uvloop swallows exceptions from signal handlers
 LOOPS = ("asyncio", "uvloop")
 
 

@@ -7,7 +7,7 @@ import time
 
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
 from rollbook_registry.naming.model.merge import MergeRule
@@ -86,15 +86,22 @@ async def register_as_operator(registry, **fields):
 
 
 async def test_events_of_a_service_are_listed_newest_first(start):
-    registry = await start(**SHORT_TIMEOUTS)
+    registry = await start(unhealthy_after=NEVER, remove_after=2 * NEVER)
+
+    def expire_after(seconds):
+        registry.core.apply(
+            lambda c, now: c.expiry.expire_leases(list(c.leases.own_lease_ids()), now + seconds)
+        )
+
     before = time.time()
     await registry.request("POST", INSTANCES, json=BODY)
     await registry.request("PATCH", f"{INSTANCES}/{KEY}", json={"weight": 2})
-    await until(lambda: registry.catalog.get_service(ORDERS).healthy == 0)
+    expire_after(NEVER + 1)
     await registry.request("PUT", f"{INSTANCES}/{KEY}/beat")
     await registry.request("POST", f"{INSTANCES}/{KEY}/offline")
     await registry.request("POST", f"{INSTANCES}/{KEY}/online")
-    await until(lambda: not registry.catalog.get_service(ORDERS).instances)
+    expire_after(NEVER + 1)
+    expire_after(2 * NEVER + 1)
     await registry.request("POST", INSTANCES, json={**BODY, "port": 81})
     await registry.request("DELETE", f"{INSTANCES}/10.0.0.1:81")
     found = await events(registry)

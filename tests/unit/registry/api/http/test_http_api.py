@@ -104,6 +104,7 @@ async def test_revision_changes_when_the_initial_sync_completes(registry):
     assert (status, body["settled"]) == (200, True)
 
 
+@pytest.mark.usefixtures("endless_long_polls")
 async def test_long_poll_returns_when_the_list_changes(registry):
     _, body, _ = await registry.request("GET", "/services/orders")
     poll = asyncio.create_task(

@@ -9,7 +9,7 @@ import sqlite3
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model import EntryRef
@@ -438,7 +438,7 @@ async def test_missing_records_can_be_neither_shown_nor_deleted(registry):
 
 
 async def test_an_instance_stays_offline_until_it_is_taken_online(start):
-    registry = await start()
+    registry = await start(unhealthy_after=NEVER, remove_after=NEVER)
     ports = {"http_port": registry.server.http_port, "session_port": registry.server.session_port}
     client = await registry.client()
     client.put(an_entry())

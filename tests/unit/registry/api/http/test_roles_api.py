@@ -153,6 +153,7 @@ async def test_a_new_user_does_not_inherit_the_roles_of_a_deleted_one(registry):
     assert not ann_can(registry, "read")
 
 
+@pytest.mark.usefixtures("endless_long_polls")
 async def test_role_change_applies_to_new_requests_and_pending_long_polls(registry):
     url = "/configs/orders-db.yaml?namespace=shop"
     ann, role = login("ann"), {**READERS, "grants": [{"access": "write", "namespace": "shop"}]}

@@ -12,7 +12,7 @@ from tests.support.nacos.http_client import JAVA, Nacos
 from tests.support.network.raw_clients import fill
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
-from tests.support.timeouts import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import check_ip
@@ -110,9 +110,9 @@ async def test_health_check_of_an_address_with_a_zone():
     async with await asyncio.start_server(respond, "::1", 0) as server:
         target = ProbeTarget("http", "::1%elsewhere0", server.sockets[0].getsockname()[1], "/")
         with Prober(AddressFilter()) as prober:
-            assert (await prober.probe_target(target, timeout=10)).outcome is ProbeOutcome.FORBIDDEN
+            assert (await prober.probe_target(target, timeout=TIMEOUT)).outcome is ProbeOutcome.FORBIDDEN
         with Prober(AddressFilter(allow=["::1/128"])) as prober:
-            assert (await prober.probe_target(target, timeout=10)).outcome is ProbeOutcome.PASSED
+            assert (await prober.probe_target(target, timeout=TIMEOUT)).outcome is ProbeOutcome.PASSED
     assert b"Host: [::1]:" in heads[0]
 
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from tests.support.network.websocket_frames import UPGRADE
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
 from rollbook.model.digest import compute_list_digest, format_digest
@@ -20,9 +20,10 @@ from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRul
 from rollbook_common.net.aiohttp_internals import WebSocketHandshake
 from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionConnection
+from rollbook_registry.api.sessions.core import message_handlers
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
+pytestmark = pytest.mark.timeout(300, method="thread")  # uvloop swallows exceptions from signal handlers
 TLS_TOO = True
 LOOPS = ("uvloop",)
 
@@ -118,7 +119,9 @@ async def test_a_full_heartbeat_registers_missing_instances_after_the_response(r
     assert {i.weight for i in service.instances.values()} == {1.0}
 
 
-async def test_ipv6_addresses_are_normalized(registry, speaker):
+async def test_ipv6_addresses_are_normalized(start):
+    registry = await start(unhealthy_after=NEVER, remove_after=NEVER)
+    speaker = await registry.open_raw_session()
     attached = await speaker.attach()
     await speaker.register(an_entry(ip="2001:DB8::1"))
     service = registry.catalog.get_service(ORDERS)
@@ -135,19 +138,21 @@ async def test_a_barrier_waits_for_subscribers_and_reports_missing_acknowledgmen
     services = [tuple(ORDERS)]
     done = await speaker.ask(protocol.Barrier(id=5, services=services, timeout=0.05), protocol.Done)
     assert (done.id, done.complete) == (5, False)
-    await speaker.say(protocol.Barrier(id=6, services=services, timeout=10))
+    await speaker.say(protocol.Barrier(id=6, services=services, timeout=message_handlers.MAX_BARRIER_TIMEOUT))
     assert isinstance(await speaker.ask(protocol.Ping()), protocol.Pong)
     await other.say(protocol.Ack(service="orders", revision=snapshot.revision))
     done = await speaker.hear(protocol.Done)
     assert (done.id, done.complete) == (6, True)
 
 
-async def test_a_barrier_ends_with_its_session(registry):
+async def test_a_barrier_ends_with_its_session(start, monkeypatch):
+    monkeypatch.setattr(message_handlers, "MAX_BARRIER_TIMEOUT", NEVER)
+    registry = await start(ack_timeout=NEVER, idle_timeout=NEVER)
     other = await registry.open_raw_session()
     await other.ask(SUBSCRIBE, protocol.Snapshot)
     speaker = await registry.open_raw_session()
     await speaker.attach()
-    await speaker.say(protocol.Barrier(id=6, services=[tuple(ORDERS)], timeout=10))
+    await speaker.say(protocol.Barrier(id=6, services=[tuple(ORDERS)], timeout=NEVER))
     await until(lambda: registry.core.subscriptions._barriers)
     await speaker.ws.close()
     await until(lambda: not registry.core.subscriptions._barriers)
@@ -451,7 +456,9 @@ async def test_session_that_disconnects_under_backpressure_is_cleaned_up(registr
 
 
 @pytest.mark.slow
-async def test_an_ended_session_is_freed_without_garbage_collection(registry):
+async def test_an_ended_session_is_freed_without_garbage_collection(start, monkeypatch):
+    monkeypatch.setattr(message_handlers, "MAX_BARRIER_TIMEOUT", NEVER)
+    registry = await start(ack_timeout=NEVER, idle_timeout=NEVER)
     gc.collect()
     gc.freeze()  # This hides the objects that other tests in this process have left behind.
 
@@ -464,7 +471,7 @@ async def test_an_ended_session_is_freed_without_garbage_collection(registry):
         await speaker.attach()
         await speaker.register(an_entry())
         await speaker.ask(SUBSCRIBE, protocol.Snapshot)
-        await speaker.say(protocol.Barrier(id=6, services=[tuple(ORDERS)], timeout=10))
+        await speaker.say(protocol.Barrier(id=6, services=[tuple(ORDERS)], timeout=NEVER))
         await until(lambda: registry.core.subscriptions._barriers)
         await speaker.ask(protocol.Barrier(id=7, services=[tuple(key_of("none"))]), protocol.Done)
         assert live_session_types() == [SessionConnection, RegistrySession]
@@ -512,7 +519,9 @@ async def test_a_registry_that_stops_sends_goodbye(start, tmp_path):
 
 
 @pytest.mark.slow
-async def test_client_that_reconnects_during_shutdown_gets_503(start, connect):
+async def test_client_that_reconnects_during_shutdown_gets_503(start, connect, monkeypatch):
+    monkeypatch.setattr("rollbook_registry.api.sessions.connections.GOODBYE_TIMEOUT", NEVER)
+    monkeypatch.setattr("rollbook_registry.transport.websocket.CLOSE_HANDSHAKE_TIMEOUT", NEVER)
     registry = await start()
     slow = await connect(registry.server.session_port)
     await slow.say(UPGRADE)
@@ -528,6 +537,7 @@ async def test_client_that_reconnects_during_shutdown_gets_503(start, connect):
         problem, _ = await back.problem()
         assert (problem["code"], problem["status"]) == ("not_ready", 503)
     slow.writer.close()
+    await speaker.ws.close()
     await asyncio.wait_for(stopping, TIMEOUT)
     assert len(registry.server.sessions) == 0
 

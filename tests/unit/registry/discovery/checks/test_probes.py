@@ -15,7 +15,7 @@ from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 from tests.support.platforms.markers import OTHER_LOOPBACK, requires_self_connections
 from tests.support.programs.file_descriptors import no_descriptors
-from tests.support.timeouts import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.net.http_probe import MAX_INTERIM_RESPONSES
@@ -30,8 +30,6 @@ pytestmark = [
 ]
 
 LOOPBACK = AddressFilter(allow=("127.0.0.0/8", "::1/128"))
-LONG = 20.0
-"""A timeout long enough that no test reaches it."""
 SHORT = 0.1
 
 
@@ -90,7 +88,7 @@ async def instance():
         yield start
 
 
-async def run_probe(target, *, timeout=LONG, reach=LOOPBACK, lookup=None, tls=None):
+async def run_probe(target, *, timeout=TIMEOUT, reach=LOOPBACK, lookup=None, tls=None):
     with Prober(reach, resolve=lookup, tls_context=tls) as probes:
         return await probes.probe_target(target, timeout=timeout)
 
@@ -487,7 +485,7 @@ async def test_lag_tolerant_timeout_propagates_other_errors():
     with pytest.raises(ZeroDivisionError):
         async with lag_tolerant_timeout(0.01):
             raise ZeroDivisionError
-    async with lag_tolerant_timeout(LONG):
+    async with lag_tolerant_timeout(TIMEOUT):
         pass
 
 
@@ -495,7 +493,7 @@ async def test_lag_tolerant_timeout_propagates_cancellation():
     entered = asyncio.Event()
 
     async def wait():
-        async with lag_tolerant_timeout(LONG):
+        async with lag_tolerant_timeout(TIMEOUT):
             entered.set()
             await asyncio.Event().wait()
 
@@ -539,7 +537,8 @@ async def test_probes_do_not_leak_sockets(instance, full_backlog_port):
         # Canceling a probe at any stage must not leak a socket either.
         for turns in range(12):
             tasks = [
-                asyncio.create_task(probes.probe_target(target, timeout=LONG)) for target in [*targets, named]
+                asyncio.create_task(probes.probe_target(target, timeout=TIMEOUT))
+                for target in [*targets, named]
             ]
             for _ in range(turns):
                 await asyncio.sleep(0)

@@ -20,7 +20,7 @@ from tests.support.programs.killed_writers import (
     save_and_remove,
 )
 from tests.support.registry.catalog import a_ref, an_entry
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import NEVER, TIMEOUT
 
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.files import durable_files
@@ -251,7 +251,7 @@ def test_pause_between_snapshots_scales_with_save_time_within_bounds(took, inter
 
 async def test_a_change_is_saved_long_before_the_interval_is_over(start_harness, monkeypatch):
     monkeypatch.setattr(save_and_load, "MIN_PAUSE", 0.01)
-    harness = await start_harness(interval=3600)
+    harness = await start_harness(interval=NEVER)
     running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
     harness.register("a", 1)
     async with asyncio.timeout(TIMEOUT):
@@ -447,7 +447,7 @@ async def test_a_hanging_disk_does_not_stop_the_registry(start_harness, tmp_path
 
 async def test_failed_journal_write_triggers_an_immediate_snapshot(start_harness, tmp_path, monkeypatch):
     monkeypatch.setattr(save_and_load, "MIN_PAUSE", 0.01)
-    harness = await start_harness()
+    harness = await start_harness(interval=NEVER)
     harness.register("a", 1, 2)
     assert await harness.snapshots.save_snapshot()
     disk = fail_syscall(monkeypatch, "write")

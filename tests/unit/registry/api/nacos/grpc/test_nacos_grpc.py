@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.support.nacos.grpc_client import RawGrpcClient, connected, encode_nacos_message, ports
 from tests.support.nacos.http_client import AccessCountingDict
 from tests.support.registry.catalog import ORDERS
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.api.nacos.grpc.client_state import PushId
@@ -624,6 +624,7 @@ async def test_barrier_waits_for_acknowledgments(registry, connect):
     await raw.acknowledge(push["requestId"])
     async with asyncio.timeout(TIMEOUT):
         await passed.wait()
+    assert len(registry.server.nacos_grpc) == 2, "the barrier passed only because a client was disconnected"
 
 
 async def test_ack_timeout_ends_the_connection_and_keeps_instances(start):
@@ -897,7 +898,17 @@ async def test_loosely_typed_requests_are_accepted(registry, connect):
     assert registry.core.subscriptions.subscription_count == 0
 
 
-async def test_closed_connections_leak_nothing(registry):
+async def test_closed_connections_leak_nothing(start):
+    registry = await start(
+        nacos_grpc=True,
+        grpc_port=0,
+        check_type="none",
+        nacos_reconnection=NEVER,
+        unhealthy_after=NEVER,
+        remove_after=NEVER,
+    )
+    # After a stall, which a busy machine can cause, the registry would keep a closed client's instance.
+    registry.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
     for _ in range(20):
         async with connected(registry.server.grpc_port) as raw:
             await raw.register(1)

@@ -8,7 +8,7 @@ import grpc
 import pytest
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.catalog import ORDERS
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook_registry.api.nacos.grpc import stream_table
 
@@ -83,7 +83,10 @@ async def test_a_java_client_is_asked_once_and_can_take_its_time(registry, serve
     assert count_instances(registry) == 1
 
 
-async def test_a_stopping_replica_serves_a_java_client_until_it_has_moved_to_a_peer(registry, server):
+async def test_a_stopping_replica_serves_a_java_client_until_it_has_moved_to_a_peer(
+    registry, server, monkeypatch
+):
+    monkeypatch.setattr("rollbook_registry.api.nacos.grpc.server.DRAIN_TIMEOUT", NEVER)
     async with connected(registry.server.grpc_port, clientVersion=JAVA) as client:
         await client.register(1)
         draining = asyncio.create_task(server.drain_connections(has_other_replicas=True))

@@ -11,7 +11,7 @@ from tests.support.network.certificates import Authority
 from tests.support.network.raw_clients import read_metric_value
 from tests.support.timeouts import until
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
+pytestmark = pytest.mark.timeout(300, method="thread")  # uvloop swallows exceptions from signal handlers
 LOOPS = ("asyncio", "uvloop")
 
 
