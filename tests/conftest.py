@@ -56,7 +56,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         marker = item.get_closest_marker("timeout")
         seconds = marker.args[0] if marker else float(config.getini("timeout"))
-        item.add_marker(pytest.mark.timeout(seconds * FACTOR), append=False)
+        options = marker.kwargs if marker else {}
+        item.add_marker(pytest.mark.timeout(seconds * FACTOR, **options), append=False)
 
 
 def _is_enabled(variable: str) -> bool:
