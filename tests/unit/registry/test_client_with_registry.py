@@ -13,6 +13,7 @@ from tests.support.timeouts import NEVER, TIMEOUT, until
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.patterns import Pattern
+from rollbook_registry.api.sessions.core.message_handlers import MAX_BARRIER_TIMEOUT
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 
@@ -92,7 +93,7 @@ async def test_barrier_returns_when_subscribers_have_acknowledged(registry):
     orders = await caller.subscribe("orders")
     provider.put(an_entry())
     await provider.confirmed(a_ref())
-    assert await provider.barrier(ORDERS, timeout=TIMEOUT)
+    assert await provider.barrier(ORDERS, timeout=MAX_BARRIER_TIMEOUT)
     assert len(orders.instances) == 1
     # A subscriber that never acknowledges makes the barrier time out.
     unresponsive = await registry.open_raw_session()
@@ -209,7 +210,7 @@ async def test_operator_failover_removes_only_stale_instances(registry):
     assert [change.drop for change in changes] == [["10.0.0.1:3:DEFAULT:u3"]]
     old.close_pods("u1")
     await until(lambda: not old._connection._has_frames.is_set())
-    await asyncio.wait_for(new.barrier(ORDERS, timeout=TIMEOUT), TIMEOUT)
+    await asyncio.wait_for(new.barrier(ORDERS, timeout=MAX_BARRIER_TIMEOUT), TIMEOUT)
     assert registry.catalog.pods.terminating_count == 0
 
 

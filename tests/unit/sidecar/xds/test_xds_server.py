@@ -9,12 +9,13 @@ import grpc
 import pytest
 from structlog.testing import capture_logs
 from tests.support.sidecar.xds_client import CDS, LDS, AdsStream, Backend, XdsChannel
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.identifiers import ServiceKey
+from rollbook_registry.api.sessions.core.message_handlers import MAX_BARRIER_TIMEOUT
 from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.transport.http_server import ListenError
 from rollbook_sidecar.xds import server, watches
@@ -204,7 +205,9 @@ async def test_registry_is_acknowledged_after_every_client_has_answered(
                 await slow.receive()
                 await fast.synchronize()
                 await slow.synchronize()
-                await caller.sidecar.client.barrier(timeout=TIMEOUT)  # a round trip to the registry
+                await caller.sidecar.client.barrier(
+                    timeout=MAX_BARRIER_TIMEOUT
+                )  # a round trip to the registry
                 assert not acknowledged()
                 if answer == "acknowledge":
                     slow.acknowledge("orders.rollbook")
@@ -253,7 +256,7 @@ async def test_stuck_client_delays_only_one_update(xds, registry, port, instance
             await stream.synchronize()
             await registry.push("orders", instance(3))
             await stream.receive()
-            await caller.sidecar.client.barrier(timeout=TIMEOUT)
+            await caller.sidecar.client.barrier(timeout=MAX_BARRIER_TIMEOUT)
             assert not acknowledged()
 
 

@@ -4,13 +4,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from tests.support.sidecar.xds_client import LDS, AdsStream
-from tests.support.timeouts import TIMEOUT
 
 from rollbook import protocol
 from rollbook.balance import eligible
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.traffic_split import Subset, divide_traffic, find_fallback
+from rollbook_registry.api.sessions.core.message_handlers import MAX_BARRIER_TIMEOUT
 from rollbook_sidecar.xds import watches
 from rollbook_sidecar.xds.core.endpoints import TOTAL_WEIGHT, group_into_subsets
 from rollbook_sidecar.xds.core.routing import Routing, find_target, name_cluster
@@ -155,7 +155,7 @@ async def test_registry_is_acknowledged_once_the_client_can_use_the_new_route(
 
     async def check_still_waiting():
         await stream.synchronize()
-        await caller.sidecar.client.barrier(timeout=TIMEOUT)
+        await caller.sidecar.client.barrier(timeout=MAX_BARRIER_TIMEOUT)
         assert not is_acknowledged()
 
     await push(5, V1)
