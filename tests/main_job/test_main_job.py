@@ -1,4 +1,4 @@
-"""End-to-end tests of the core workflows, with each component running in its own process."""
+"""End-to-end tests of the core workflows, in which the components under test run as processes."""
 
 from __future__ import annotations
 
@@ -48,6 +48,7 @@ async def test_annotated_pod_is_discoverable_until_it_terminates(launcher, appli
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_all_components_work_under_the_restrictions_of_macos(launcher, application, monkeypatch):
     monkeypatch.setenv("SIMULATE_MACOS", "1")
     monkeypatch.setenv("NOTIFY_SOCKET", "/nowhere")  # This makes the sidecars try to notify systemd.
@@ -62,7 +63,7 @@ async def test_all_components_work_under_the_restrictions_of_macos(launcher, app
 async def test_instance_expires_without_heartbeats_and_returns_when_they_resume(launcher, application):
     registry = await launcher.registry()
     sidecar = await launcher.sidecar(registry, SERVICE="orders", PORTS=str(application.port), IP="127.0.0.1")
-    caller = await launcher.sidecar(registry)
+    caller = await launcher.in_process_sidecar(registry)
     await caller.lists("orders", {application.port: True})
     sidecar.process.send_signal(signal.SIGSTOP)
     await caller.lists("orders", {application.port: False})
@@ -73,6 +74,7 @@ async def test_instance_expires_without_heartbeats_and_returns_when_they_resume(
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)  # the first run installs the client
+@pytest.mark.thorough
 async def test_an_official_nacos_client_and_a_sidecar_discover_each_other(launcher, application, tmp_path):
     async with (
         RestartableRegistry(tmp_path / "registry", *TIMES) as registry,
@@ -89,6 +91,7 @@ async def test_an_official_nacos_client_and_a_sidecar_discover_each_other(launch
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_instance_stays_healthy_when_one_of_three_replicas_is_killed(launcher, application, tmp_path):
     async with ReplicatedRegistry(tmp_path, *TIMES, "--nacos-grpc", "false") as replicas:
         addresses = ",".join(replica.address for replica in replicas.all)
@@ -107,6 +110,7 @@ async def test_instance_stays_healthy_when_one_of_three_replicas_is_killed(launc
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_an_export_of_one_registry_can_be_imported_by_another(tmp_path):
     records = [sys.executable, "-c", "from rollbook_registry.tools.records.cli import main; main()"]
     persistent = {"ip": "10.0.0.7", "port": 9100, "ephemeral": False, "check": {"type": "none"}}
@@ -155,6 +159,7 @@ runpy.run_module("demo", run_name="__main__")
 
 @pytest.mark.slow
 @requires_proc
+@pytest.mark.thorough
 async def test_closing_the_terminal_stops_all_demo_processes():
     controller, terminal = pty.openpty()
     demo = subprocess.Popen(
@@ -175,7 +180,7 @@ async def test_closing_the_terminal_stops_all_demo_processes():
 @pytest.mark.slow
 async def test_config_map_is_synced_to_a_file(launcher, tmp_path):
     registry = await launcher.registry()
-    await launcher.operator(registry, "--configs=true")
+    await launcher.in_process_operator(registry, "--configs=true")
     file = tmp_path / "files" / "app.yaml"
 
     def publish(text):
@@ -191,7 +196,7 @@ async def test_config_map_is_synced_to_a_file(launcher, tmp_path):
         return file.read_text() if file.exists() else None
 
     publish("currency: EUR\n")
-    await launcher.sidecar(registry, CONFIGS="orders.yaml=app.yaml", CONFIGS_DIR=str(file.parent))
+    await launcher.in_process_sidecar(registry, CONFIGS="orders.yaml=app.yaml", CONFIGS_DIR=str(file.parent))
     await until(read, lambda text: text == "currency: EUR\n", "the published content")
     publish("currency: USD\n")
     await until(read, lambda text: text == "currency: USD\n", "the new content")

@@ -11,10 +11,12 @@ import pytest
 from tests.support.nacos.bridged_registries import run_to_completion
 from tests.support.nacos.relay_scene import INSTANCE_PATH, POD_IP, UID, Scene, register
 from tests.support.network.ports import free_port
-from tests.support.timeouts import TIMEOUT, until
+from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
 from rollbook_operator.webhook.core.startup_order import make_loopback_probe
+from rollbook_sidecar import nacos_relay
+from rollbook_sidecar.lifecycle import nacos_traffic
 from rollbook_sidecar.lifecycle.nacos_traffic import SLOW_RESPONSE_TIME
 
 pytestmark = pytest.mark.slow
@@ -91,7 +93,10 @@ class StartingPod(Scene):
 
 
 @pytest.fixture
-async def pod(launcher, tmp_path):
+async def pod(launcher, tmp_path, monkeypatch):
+    # On a busy machine, any response could be slow enough to count as an interruption.
+    for module in (nacos_relay, nacos_traffic):
+        monkeypatch.setattr(module, "SLOW_RESPONSE_TIME", NEVER)
     async with contextlib.AsyncExitStack() as stack:
         yield StartingPod(launcher, stack, tmp_path)
 
@@ -99,7 +104,6 @@ async def pod(launcher, tmp_path):
 async def start_application(pod, variables=(), **settings):
     await pod.start_with_proxy(**settings)
     await pod.restart_sidecar(**dict(variables))
-    # On a busy machine, the first request can be slow enough to be an interruption, so start after it.
     await read_config(await pod.connect())
     await asyncio.sleep(1)
     await pod.start_container(int(time.time()))
@@ -119,7 +123,7 @@ async def test_only_the_first_start_of_a_pod_waits_for_the_registry(pod):
     pod.is_open = True
     async with asyncio.timeout(TIMEOUT):
         while await pod.run_probe():
-            pass
+            await asyncio.sleep(0.5)
     pod.is_open = False
     await pod.restart_sidecar()
     assert await pod.run_probe() == ""
@@ -171,9 +175,10 @@ async def test_a_connection_that_breaks_before_the_registration_is_an_interrupti
     assert await pod.is_reported()
 
 
-async def test_a_read_that_stalls_on_an_open_connection_is_an_interruption(pod):
+async def test_a_read_that_stalls_on_an_open_connection_is_an_interruption(pod, monkeypatch):
     await start_application(pod)
     client = await pod.connect()
+    monkeypatch.setattr(nacos_traffic, "SLOW_RESPONSE_TIME", SLOW_RESPONSE_TIME)
     await read_config(client)
     await asyncio.sleep(SLOW_RESPONSE_TIME + 0.5)
     assert not await pod.is_reported()
@@ -208,9 +213,10 @@ async def test_a_container_that_restarts_while_the_application_is_connected_is_n
     assert not await pod.is_reported()
 
 
-async def test_a_slow_connection_is_an_interruption(pod):
+async def test_a_slow_connection_is_an_interruption(pod, monkeypatch):
     await start_application(pod)
-    pod.delay = 2.5
+    monkeypatch.setattr(nacos_relay, "SLOW_RESPONSE_TIME", SLOW_RESPONSE_TIME)
+    pod.delay = SLOW_RESPONSE_TIME + 0.5
     await pod.connect()
     pod.delay = 0
     assert await pod.is_reported()
@@ -219,7 +225,7 @@ async def test_a_slow_connection_is_an_interruption(pod):
 async def test_a_sidecar_restart_before_the_registration_is_an_interruption(pod):
     await start_application(pod)
     await asyncio.sleep(1)
-    await pod.restart_sidecar()
+    await pod.restart_sidecar(as_process=True)
     assert await pod.is_reported()
 
 

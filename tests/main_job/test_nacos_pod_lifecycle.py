@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
-import sys
 
 import pytest
+from click.testing import CliRunner
+from structlog.testing import capture_logs
 from tests.support import timeouts
 from tests.support.kubernetes.injected_pods import SETTINGS, apply
 from tests.support.kubernetes.rollbook_processes import pod_at, sidecar_variables, until
-from tests.support.nacos.bridged_registries import Sides, run_to_completion
+from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.grpc_client import connected, ports
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import ORDERS, an_entry
@@ -19,6 +20,7 @@ from tests.support.registry.replicas import replicas
 
 from rollbook.model.protect_threshold import eligible
 from rollbook.model.records import ServiceSettings
+from rollbook_cli.commands import main as cli
 from rollbook_common.kubernetes.pod_report_format import READINESS_TTL, ReportedState, make_pod_report
 from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_registry.naming.model.record_kinds import ServiceSettingsChange
@@ -28,6 +30,13 @@ pytestmark = pytest.mark.slow
 
 POD_PORT, OTHER_PORT = 8080, 8081
 SPRING = {"preserved.register.source": "SPRING_CLOUD"}
+
+
+async def run_cli(*arguments):
+    # The runner replaces standard output, so the logs of the other components would end up in its result.
+    with capture_logs():
+        result = await asyncio.to_thread(CliRunner().invoke, cli, arguments, catch_exceptions=False)
+    return result.output
 
 
 class Scene:
@@ -42,7 +51,7 @@ class Scene:
         first.http_port = first.server.http_port
 
     async def start(self):
-        self.operator = await self.launcher.operator(self.first, "--reconcile-interval=1s")
+        self.operator = await self.launcher.in_process_operator(self.first, "--reconcile-interval=1s")
         self.other = await self.connect()
         await self.other.register(OTHER_PORT)
 
@@ -80,7 +89,9 @@ class Scene:
             "HOOKS_HOST": "127.0.0.1",
             "REGISTRY": self.first.address,
         }
-        sidecar = await self.launcher.sidecar(self.first, **sidecar_variables(self.pod) | variables)
+        sidecar = await self.launcher.in_process_sidecar(
+            self.first, **sidecar_variables(self.pod) | variables
+        )
         await until(lambda: sidecar.instances("orders"), bool, "the sidecar is connected")
         return sidecar
 
@@ -99,17 +110,14 @@ class Scene:
         await timeouts.until(lambda: any(event["reason"] == reason for event in self.kube.events))
 
     async def run_cli(self, *arguments):
-        _, output, errors = await run_to_completion(
-            sys.executable, "-m", "rollbook_cli", "--at", self.first.url, *arguments
-        )
-        return output + errors
+        return await run_cli("--at", self.first.url, *arguments)
 
 
 @pytest.fixture
 async def scene(launcher, tmp_path):
-    timeouts = {"unhealthy_after": 60, "remove_after": 120}
+    expiry = {"unhealthy_after": timeouts.NEVER / 2, "remove_after": timeouts.NEVER}
     async with (
-        replicas(tmp_path, 2, nacos_grpc=True, grpc_port=0, **timeouts) as group,
+        replicas(tmp_path, 2, nacos_grpc=True, grpc_port=0, **expiry) as group,
         contextlib.AsyncExitStack() as stack,
     ):
         scene = Scene(launcher, stack, *await group.ready())
@@ -332,7 +340,7 @@ async def test_bridge_exports_only_while_the_pod_is_ready_and_overrides_end_with
     pod = pod_at("orders-1", POD_PORT)
     pod["metadata"]["annotations"] = {"rollbook.io/nacos-client": "other"}
     async with Sides(tmp_path) as sides:
-        await launcher.operator(sides.local)
+        await launcher.in_process_operator(sides.local)
         await sides.bridge()
         (await sides.client(sides.local)).put(an_entry(POD_PORT, ip="127.0.0.1"))
         await wait_for_exports(1)
@@ -342,7 +350,7 @@ async def test_bridge_exports_only_while_the_pod_is_ready_and_overrides_end_with
         await wait_for_exports(1)
 
         at = f"--at=127.0.0.1:{sides.local.http_port}"
-        await run_to_completion(sys.executable, "-m", "rollbook_cli", at, "offline", "orders", "orders-1")
+        await run_cli(at, "offline", "orders", "orders-1")
         assert (await get(sides.local, "/overrides"))["overrides"]
         launcher.kube.delete("shop", "orders-1")
         await wait_for_no_overrides()

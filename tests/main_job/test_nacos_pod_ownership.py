@@ -182,6 +182,8 @@ async def test_instance_is_protected_after_a_restart_before_its_pod_reconnects(s
 
 @pytest.mark.parametrize("is_outsider_first", [True, False])
 async def test_outsider_cannot_displace_a_pod_whose_sidecar_is_down(scene, own, is_outsider_first):
+    await scene.sidecar.end()
+    await scene.start_sidecar(as_process=True, IP=own.ip)
     await own.register("grpc")
     if is_outsider_first:
         await send_as_outsider(scene, "registerInstance", enabled=False)

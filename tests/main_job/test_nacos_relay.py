@@ -130,7 +130,7 @@ async def test_pod_reads_its_namespace_and_what_roles_grant_and_is_named_in_the_
 async def test_credentials_are_accepted_but_neither_add_permissions_nor_appear_in_a_log(scene):
     password_file = scene.directory / "password"
     password_file.write_text("real-password")
-    await scene.start(nacos_admin_password_file=password_file)
+    await scene.start(as_process=True, nacos_admin_password_file=password_file)
     await scene.publish("bank", "secret: 1")
     token = (await scene.registry.server.logins.log_in("nacos", "real-password", peer="")).access_token
     query = {"group": "DEFAULT_GROUP", "dataId": "app.yaml", "tenant": "bank"}
@@ -207,7 +207,7 @@ async def test_relay_works_through_the_http_port(scene):
 
 
 async def test_instances_outlive_the_sidecar(scene):
-    await scene.start(heartbeat_interval=0.2, unhealthy_after=1, remove_after=2)
+    await scene.start(as_process=True, heartbeat_interval=0.2, unhealthy_after=1, remove_after=2)
     for stop in ("kill", "terminate"):
         client = await scene.connect()
         await register(client)
@@ -215,7 +215,8 @@ async def test_instances_outlive_the_sidecar(scene):
         await client.over()
         await asyncio.sleep(2.5)  # longer than the instance would last without heartbeats
         assert scene.instances() == [(POD_IP, True)]
-        await scene.start_sidecar()
+        if stop == "kill":
+            await scene.start_sidecar(as_process=True)
 
 
 async def test_instances_that_outlived_a_sidecar_are_removed_when_the_application_disconnects(scene):
@@ -231,7 +232,9 @@ async def test_instances_that_outlived_a_sidecar_are_removed_when_the_applicatio
 
 
 async def test_instances_stay_while_the_operator_reports_a_ready_pod_without_its_sidecar(scene):
-    await scene.start(heartbeat_interval=1, unhealthy_after=3, remove_after=4, nacos_reconnection=0)
+    await scene.start(
+        as_process=True, heartbeat_interval=1, unhealthy_after=3, remove_after=4, nacos_reconnection=0
+    )
     scene.operator.session.heartbeat_interval = 1
     await register(await scene.connect())
     instance = {"serviceName": "orders", "namespaceId": "shop", "ip": POD_IP, "port": "8081"}
@@ -246,7 +249,7 @@ async def test_instances_stay_while_the_operator_reports_a_ready_pod_without_its
 
 @pytest.mark.parametrize("state", [ReportedState.UNREADY, ReportedState.DRAINING])
 async def test_the_operator_withdraws_a_pod_whose_sidecar_is_down(scene, state):
-    await scene.start(unhealthy_after=600, remove_after=1200)
+    await scene.start(as_process=True, unhealthy_after=600, remove_after=1200)
     await scene.report_pod()
     await register(await scene.connect())
     scene.sidecar.process.kill()
@@ -255,7 +258,9 @@ async def test_the_operator_withdraws_a_pod_whose_sidecar_is_down(scene, state):
 
 
 async def test_instances_expire_if_both_the_sidecar_and_the_operator_are_down(scene):
-    await scene.start(heartbeat_interval=1, unhealthy_after=3, remove_after=4, nacos_reconnection=0)
+    await scene.start(
+        as_process=True, heartbeat_interval=1, unhealthy_after=3, remove_after=4, nacos_reconnection=0
+    )
     await register(await scene.connect())
     scene.sidecar.process.kill()
     await scene.report_pod(relay=RELAY_DOWN)
@@ -519,7 +524,7 @@ async def test_older_registry_and_a_client_with_tls_are_explained(scene, launche
         assert (status, "upgrade it to the version of this sidecar" in text) == (503, True)
         assert "upgrade" in (await sidecar.wait_for_log_event("nacos_relay_failed"))["reason"]
         await sidecar.end()
-    await scene.start()
+    await scene.start(as_process=True)
     with pytest.raises(OSError):  # the type depends on how far the handshake gets
         await asyncio.open_connection("127.0.0.1", scene.port, ssl=True)
     assert (

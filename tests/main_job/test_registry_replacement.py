@@ -55,7 +55,7 @@ async def replace_registry(launcher, *flags):
     operator = await launcher.operator(old)
     await register(old, STABLE, "v1")
     await register(old, CANARY, "v2")
-    caller = PickingCaller(launcher, await launcher.sidecar(old))
+    caller = PickingCaller(launcher, await launcher.in_process_sidecar(old))
     await caller.sidecar.lists("orders", {STABLE: True, CANARY: True})
     await caller.wait_for_picks(STABLE)
 
@@ -111,7 +111,7 @@ async def test_saved_splits_protect_nacos_callers_and_new_sidecars_without_an_op
     kube.custom.install("serviceregistrations", "externalinstances", POLICIES)
     put_policy(launcher, 100)
     old = await launcher.registry()
-    operator = await launcher.operator(old, "--saved-splits-map=splits")
+    operator = await launcher.in_process_operator(old, "--saved-splits-map=splits")
     await until(read_map, lambda seen: "version=v2" in seen, "the saved split")
     await old.end()
     put_policy(launcher, 0, generation=2)
@@ -124,13 +124,13 @@ async def test_saved_splits_protect_nacos_callers_and_new_sidecars_without_an_op
     await register(new, STABLE, "v1")
     _, listed = await new.get("/nacos/v1/ns/instance/list?serviceName=orders")
     assert [host["port"] for host in json.loads(listed)["hosts"]] == [STABLE]
-    caller = PickingCaller(launcher, await launcher.sidecar(new))
+    caller = PickingCaller(launcher, await launcher.in_process_sidecar(new))
     await caller.sidecar.lists("orders", {STABLE: True, CANARY: True})
     assert await caller.pick_ports() == {STABLE}
 
     # The saved copy is now the only valid spec.
     put_policy(launcher, 0, generation=3, selector="version in (v2")
-    await launcher.operator(new, "--saved-splits-map=splits")
+    await launcher.in_process_operator(new, "--saved-splits-map=splits")
     await until(lambda: new.get("/services/orders/settings"), lambda seen: seen[0] == 200, "the policy")
     assert await caller.pick_ports() == {STABLE}
     kube.custom.delete(POLICIES, "orders")
@@ -151,7 +151,7 @@ async def test_a_policy_reports_an_unsaved_split_and_an_unread_copy_is_not_overw
     kube.failures["GET", path] = [403] * 1000
     kube.custom.install("serviceregistrations", "externalinstances", POLICIES)
     put_policy(launcher, 0)
-    await launcher.operator(await launcher.registry(), "--saved-splits-map=splits")
+    await launcher.in_process_operator(await launcher.registry(), "--saved-splits-map=splits")
     await until(read_reasons, lambda seen: seen == ["SplitNotSaved"], "the warning")
     assert kube.objects[path]["data"]["splits.json"] == "damaged"
     kube.failures.clear()

@@ -1,22 +1,33 @@
-"""Runs Rollbook's components as processes against a fake Kubernetes API server."""
+"""Runs Rollbook's components against a fake Kubernetes API server, as processes or within the test."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
 import contextlib
+import functools
 import json
+import os
 import ssl
 import sys
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
+from unittest import mock
 
 import aiohttp
+from tests.support import timeouts
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
 from tests.support.timeouts import TIMEOUT
+
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
+from rollbook_common.settings.declarations import settings_command
+from rollbook_operator.app import OperatorApp
+from rollbook_operator.settings import OperatorSettings
+from rollbook_sidecar import app as sidecar_app
+from rollbook_sidecar.settings import SidecarSettings
 
 CONFIGURATION = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/rollbook-webhook"
 TIMES = ("--beat-interval", "1s", "--unhealthy-after", "3s", "--remove-after", "6s")
@@ -54,17 +65,11 @@ class PodApplication:
         self._server.server_close()
 
 
-class Sidecar(LoggedProcess):
-    """A sidecar process that is stopped when the ``async with`` block exits."""
+class SidecarLookups:
+    """Looks up services through a sidecar's lookup port."""
 
-    def __init__(self, registry, http, **variables):
-        self.port = free_port()
-        self._http = http
-        given = {"REGISTRY": registry, "LOOKUP_PORT": str(self.port), "HOOKS_PORT": "0", **variables}
-        super().__init__(
-            *(sys.executable, "-c", "from rollbook_sidecar.cli import main; main()"),
-            **{f"ROLLBOOK_{name}": value for name, value in given.items()},
-        )
+    port: int
+    _http: aiohttp.ClientSession
 
     async def instances(self, service):
         """Return the service's instances, or ``None`` if the lookup fails."""
@@ -83,6 +88,102 @@ class Sidecar(LoggedProcess):
         await until(
             lambda: self.healthy(service), lambda seen: seen == wanted, f"{service}: {wanted}", seconds
         )
+
+
+class Sidecar(SidecarLookups, LoggedProcess):
+    """A sidecar process that is stopped when the ``async with`` block exits."""
+
+    def __init__(self, registry, http, **variables):
+        self.port = free_port()
+        self._http = http
+        given = {"REGISTRY": registry, "LOOKUP_PORT": str(self.port), "HOOKS_PORT": "0", **variables}
+        super().__init__(
+            *(sys.executable, "-c", "from rollbook_sidecar.cli import main; main()"),
+            **{f"ROLLBOOK_{name}": value for name, value in given.items()},
+        )
+
+
+@functools.cache
+def _make_settings_parser(kind):
+    parsed = []
+    return settings_command("test", kind, summary="", version="")(parsed.append), parsed
+
+
+def parse_settings(kind, *flags, **variables):
+    """Return the settings that a program would read from these flags and ``ROLLBOOK_`` variables."""
+    command, parsed = _make_settings_parser(kind)
+    environment = {f"ROLLBOOK_{name}": value for name, value in variables.items()}
+    with mock.patch.dict(os.environ, environment, clear=True):
+        command.main(list(flags), standalone_mode=False)
+    return parsed.pop()
+
+
+class InProcessComponent:
+    """A component that runs in the test's event loop, which saves about a second of CPU time for imports.
+
+    It cannot be killed or suspended, and it has no log of its own. A test that needs that starts a process.
+    """
+
+    async def __aenter__(self):
+        self._task = asyncio.create_task(self._run())
+        try:
+            await timeouts.until(lambda: self._task.done() or self._is_ready())
+        except BaseException:
+            self._task.cancel()
+            raise
+        if self._task.done():
+            self._task.result()
+        return self
+
+    async def __aexit__(self, *_):
+        await self.end()
+
+    async def end(self):
+        """Shut down as the program does on SIGTERM, and raise the exception if it has failed."""
+        self._stop()
+        await asyncio.wait_for(self._task, TIMEOUT)
+
+
+class InProcessSidecar(SidecarLookups, InProcessComponent):
+    """Takes the same variables as `Sidecar`, and is serving once it has been entered."""
+
+    def __init__(self, registry, http, **variables):
+        given = {"REGISTRY": registry, "LOOKUP_PORT": "0", "HOOKS_PORT": "0", **variables}
+        self.port, self._http = 0, http
+        self._settings = parse_settings(SidecarSettings, **given)
+        self._stopping = asyncio.Event()
+
+    async def _run(self):
+        app = sidecar_app.Sidecar(self._settings)
+        async with app.running():
+            self.port = app.lookup_port
+            await self._stopping.wait()
+
+    def _is_ready(self):
+        return self.port > 0
+
+    def _stop(self):
+        self._stopping.set()
+
+
+class InProcessOperator(InProcessComponent):
+    """An operator that has completed its first reconciliation once it has been entered."""
+
+    def __init__(self, *flags):
+        self._settings = parse_settings(OperatorSettings, *flags)
+        self._app = None
+
+    async def _run(self):
+        async with KubeApi.from_kubeconfig(self._settings.kubeconfig, user_agent="rollbook-operator") as kube:
+            self._app = OperatorApp(self._settings, kube, health_host="127.0.0.1")
+            await self._app.run_until_stopped()
+
+    def _is_ready(self):
+        components = self._app and self._app._components
+        return components and components.reconciler.complete
+
+    def _stop(self):
+        self._app.stop()
 
 
 class ComponentLauncher:
@@ -104,6 +205,7 @@ class ComponentLauncher:
                 }
             )
         )
+        self._pod_flags = f"--kubeconfig={self.kubeconfig}", "--pod-namespace=rollbook", "--health-port=0"
 
     async def registry(self, *flags):
         return await self._stack.enter_async_context(
@@ -124,17 +226,25 @@ class ComponentLauncher:
     async def sidecar_at(self, addresses, **variables):
         return await self._stack.enter_async_context(Sidecar(addresses, self.http, **variables))
 
+    async def in_process_sidecar(self, registry, **variables):
+        return await self._stack.enter_async_context(
+            InProcessSidecar(registry.address, self.http, **variables)
+        )
+
+    async def in_process_operator(self, registry, *flags):
+        return await self._stack.enter_async_context(
+            InProcessOperator(*_make_registry_flags(registry), *flags, *self._pod_flags)
+        )
+
     async def operator(self, registry, *flags):
-        addresses = f"--registry={registry.address}", f"--registry-http-port={registry.http_port}"
-        operator = await self._part("rollbook_operator.cli", *addresses, *flags)
+        operator = await self._part("rollbook_operator.cli", *_make_registry_flags(registry), *flags)
         await operator.wait_for_log_event("reconciled")
         return operator
 
     async def _part(self, module, *flags):
         return await self._stack.enter_async_context(
             LoggedProcess(
-                *(sys.executable, "-c", f"from {module} import main; main()", *flags),
-                *("--kubeconfig", str(self.kubeconfig), "--pod-namespace", "rollbook", "--health-port", "0"),
+                sys.executable, "-c", f"from {module} import main; main()", *flags, *self._pod_flags
             )
         )
 
@@ -177,6 +287,10 @@ class ComponentLauncher:
             return patched(pod, json.loads(base64.b64decode(answer["patch"])))
 
         return create
+
+
+def _make_registry_flags(registry):
+    return f"--registry={registry.address}", f"--registry-http-port={registry.http_port}"
 
 
 def patched(pod, patch):

@@ -1,7 +1,8 @@
-"""A registry, an operator session, and a real sidecar that relays the Nacos connections of one pod."""
+"""A registry, an operator session, and a sidecar that relays the Nacos connections of one pod."""
 
 from __future__ import annotations
 
+import functools
 import time
 
 import aiohttp
@@ -40,19 +41,28 @@ CHART_DEFAULTS = {"nacos_auth": False, "service_roles": False, "kubernetes_names
 INSTANCE_PATH = "/nacos/v1/ns/instance"
 
 
+@functools.cache
+def _make_signing_key():
+    """Return the same key to every scene, because an RSA key is expensive to generate."""
+    return Key("k1")
+
+
 class Scene:
-    """A registry with production settings, the operator's session, and the sidecar of one pod."""
+    """A registry with production settings, the operator's session, and the sidecar of one pod.
+
+    The sidecar runs in the test's process. To kill it or to read its log, pass ``as_process=True``.
+    """
 
     def __init__(self, launcher, stack, directory):
         self.launcher, self.stack, self.directory = launcher, stack, directory
-        self.key, self.authority = Key("k1"), Authority(directory)
+        self.key, self.authority = _make_signing_key(), Authority(directory)
         self.kube = ApiServer(self.key)
         self.port = free_port(1000)
         self.token_file = directory / "token"
         self.token_file.write_text(self.key.token(uid=UID))
         self.operator_token = self.key.token(account="rollbook/operator", uid="operator")
 
-    async def start(self, *, variables=(), is_reported=True, **settings):
+    async def start(self, *, variables=(), is_reported=True, as_process=False, **settings):
         await self.stack.enter_async_context(self.kube.server)
         start = await self.stack.enter_async_context(starter(self.directory / "data", self.authority))
         self.registry = await start(self.make_kube_api(), **PRODUCTION | settings)
@@ -61,7 +71,7 @@ class Scene:
         )
         if is_reported:
             await self.report_pod(dict(variables).get("IP", POD_IP))
-        await self.start_sidecar(**dict(variables))
+        await self.start_sidecar(as_process=as_process, **dict(variables))
         return self
 
     def make_kube_api(self):
@@ -72,7 +82,7 @@ class Scene:
         status = {"phase": phase, "podIPs": [{"ip": ip} for ip in ips]}
         self.kube.pods["shop/orders-1"] = {"metadata": {"uid": uid}, "status": status}
 
-    async def start_sidecar(self, **variables):
+    async def start_sidecar(self, *, as_process=False, **variables):
         defaults = {
             "NACOS_PORT": str(self.port),
             "TOKEN_FILE": str(self.token_file),
@@ -80,8 +90,11 @@ class Scene:
             "OWNER": UID,
             "IP": POD_IP,
         }
-        self.sidecar = await self.launcher.sidecar(self.registry, **defaults | variables)
-        await self.sidecar.wait_for_log_event("serving")
+        if as_process:
+            self.sidecar = await self.launcher.sidecar(self.registry, **defaults | variables)
+            await self.sidecar.wait_for_log_event("serving")
+        else:
+            self.sidecar = await self.launcher.in_process_sidecar(self.registry, **defaults | variables)
 
     async def report_pod(
         self, ip=POD_IP, uid=UID, age=0, relay=RELAY_UP, state=ReportedState.READY, **details

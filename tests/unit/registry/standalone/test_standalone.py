@@ -1,7 +1,8 @@
-"""Runs `rollbook-standalone` as a process. The tests in `tests/containers` run it in its image."""
+"""Runs `rollbook-standalone` without a container. The tests in `tests/containers` run it in its image."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gzip
 import http.client
@@ -13,10 +14,17 @@ import subprocess
 import sys
 import zipfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from click.testing import CliRunner
+from structlog.testing import capture_logs
 from tests.support.network.ports import free_port, is_free
 from tests.support.timeouts import TIMEOUT
+
+from rollbook_cli.commands import main as rollbook
+from rollbook_registry.runtime.essential_tasks import TaskSupervisor
+from rollbook_registry.standalone import cli, first_import
 
 pytestmark = pytest.mark.slow
 
@@ -34,9 +42,10 @@ def insert(data_id, content="a: 1"):
 
 
 class Container:
+    """The mounts, variables, and ports of a container."""
+
     def __init__(self, home):
         self.home, self.port, self.console_port = home, free_port(1000), free_port()
-        self.process = None
 
     def mount(self, name, content):
         path = self.home / name
@@ -48,8 +57,7 @@ class Container:
         else:
             path.write_bytes(content.encode() if isinstance(content, str) else content)
 
-    def launch(self, *arguments, program=STANDALONE, **variables):
-        self.stop()
+    def make_environment(self, variables):
         own = {
             "ROLLBOOK_STANDALONE_HOME": str(self.home),
             "ROLLBOOK_HOST": "127.0.0.1",
@@ -58,11 +66,35 @@ class Container:
             "NACOS_CONSOLE_PORT": str(self.console_port),
             "MODE": "standalone",
         }
+        inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
+        return inherited | own | variables
+
+    def request(self, method, path, body=None, *, port=None, **headers):
+        with contextlib.closing(
+            http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=TIMEOUT)
+        ) as connection:
+            connection.request(method, path, body, headers)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    def list_configs(self, namespace="public"):
+        listed = json.loads(self.request("GET", f"/configs?namespace={namespace}")[1])["configs"]
+        return sorted(f"{each['group']}/{each['data_id']}" for each in listed)
+
+    def log_in(self, password):
+        return self.request("POST", f"/nacos/v1/auth/login?username=nacos&password={password}")[0]
+
+
+class ProcessContainer(Container):
+    """Runs the command as a process, which costs a second of CPU time, and more for each imported source."""
+
+    process = None
+
+    def launch(self, *arguments, program=STANDALONE, **variables):
+        self.stop()
         self.process = subprocess.Popen(
             [sys.executable, "-c", program, *arguments],
-            env={name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
-            | own
-            | variables,
+            env=self.make_environment(variables),
             cwd=self.home,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -90,6 +122,9 @@ class Container:
         assert self.process.wait() > 0
         return output
 
+    def suspend(self):
+        os.killpg(self.process.pid, signal.SIGSTOP)
+
     def stop(self):
         if self.process is not None:
             with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -97,37 +132,95 @@ class Container:
             self.process.communicate()
             self.process = None
 
-    def request(self, method, path, body=None, *, port=None, **headers):
-        with contextlib.closing(
-            http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=TIMEOUT)
-        ) as connection:
-            connection.request(method, path, body, headers)
-            response = connection.getresponse()
-            return response.status, response.read().decode()
 
-    def list_configs(self, namespace="public"):
-        listed = json.loads(self.request("GET", f"/configs?namespace={namespace}")[1])["configs"]
-        return sorted(f"{each['group']}/{each['data_id']}" for each in listed)
+class InProcessContainer(Container):
+    """Runs the command, its import, and its server in the test's process.
 
-    def log_in(self, password):
-        return self.request("POST", f"/nacos/v1/auth/login?username=nacos&password={password}")[0]
+    The server's event loop runs only while a method of this class is waiting for it.
+    """
+
+    def __init__(self, home, runner):
+        super().__init__(home)
+        self._runner = runner
+        self._stack = contextlib.AsyncExitStack()
+
+    def start(self, **variables):
+        status, output = self._run_command(variables)
+        assert (status, READY in output) == (0, True), output
+        return output
+
+    def fail(self, **variables):
+        status, output = self._run_command(variables)
+        assert (status > 0, READY in output) == (True, False), output
+        return output
+
+    def stop(self):
+        self._runner.run(self._stack.aclose())
+
+    def request(self, *arguments, **options):
+        return self._runner.run(asyncio.to_thread(super().request, *arguments, **options))
+
+    def _run_command(self, variables):
+        self.stop()
+        with (
+            contextlib.chdir(self.home),
+            mock.patch.dict(os.environ, self.make_environment(variables), clear=True),
+            mock.patch.object(asyncio, "create_subprocess_exec", run_importer),
+            mock.patch.multiple(
+                cli,
+                serve=self._serve,
+                _import_in_child_process=self._import,
+                # These would change the user, the logging, and the signal handlers of the test's process.
+                _give_up_root=mock.DEFAULT,
+                logs=mock.DEFAULT,
+                signal=mock.DEFAULT,
+            ),
+            capture_logs() as logs,
+        ):
+            result = CliRunner().invoke(cli.main, catch_exceptions=False)
+        shown = [f"{entry}\n" for entry in logs if entry["log_level"] not in {"debug", "info"}]
+        return result.exit_code, result.output + "".join(shown)
+
+    def _import(self, mounts, settings):
+        self._runner.run(first_import.import_mounts(mounts, settings))
+
+    def _serve(self, settings, make_server):
+        server = make_server(settings, supervisor=TaskSupervisor(lambda: None))
+        self._runner.run(self._stack.enter_async_context(server))
+
+
+async def run_importer(*argv, env, **_):
+    """Run the CLI in a thread, and return an object that stands for its finished process."""
+    assert argv[:3] == (sys.executable, "-m", "rollbook_cli")
+    with mock.patch.dict(os.environ, env, clear=True):
+        result = await asyncio.to_thread(CliRunner().invoke, rollbook, argv[3:], catch_exceptions=False)
+    communicate = mock.AsyncMock(return_value=(None, result.stderr_bytes))
+    return mock.Mock(returncode=result.exit_code, communicate=communicate)
 
 
 @pytest.fixture
 def container(tmp_path):
-    made = Container(tmp_path)
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        made = InProcessContainer(tmp_path, runner)
+        yield made
+        made.stop()
+
+
+@pytest.fixture
+def process(tmp_path):
+    made = ProcessContainer(tmp_path)
     yield made
     made.stop()
 
 
-def test_by_default_the_log_is_short_and_the_default_nacos_credentials_work(container):
-    warning, ready, _ = container.start(
+def test_by_default_the_log_is_short_and_the_default_nacos_credentials_work(process):
+    warning, ready, _ = process.start(
         NACOS_AUTH_TOKEN="x", JVM_XMS="1g", NACOS_AUTH_ENABLE="false"
     ).splitlines()
     assert warning.startswith("Warning: Logins are off")
-    assert ready.endswith(f"http://localhost:{container.port}/console")
-    assert container.log_in("nacos") == 200
-    socket.create_connection(("127.0.0.1", container.port + 1000)).close()
+    assert ready.endswith(f"http://localhost:{process.port}/console")
+    assert process.log_in("nacos") == 200
+    socket.create_connection(("127.0.0.1", process.port + 1000)).close()
 
 
 @pytest.mark.parametrize("variables", [{}, {"NACOS_AUTH_ENABLE": "true", PASSWORD: "nacos"}])
@@ -186,14 +279,14 @@ def test_a_mount_that_is_added_later_is_imported_without_overwriting_anything(co
     assert container.request("GET", "/configs/mine?group=G") == (200, "b: 2")
 
 
-def test_an_interrupted_import_opens_no_port_and_is_repeated(container):
-    container.mount("import-dev/a.yaml", "a: 1")
-    container.mount("import", SCHEMA + "".join(insert(f"c{n}") for n in range(300)))
-    container.launch()
-    assert "Imported 1 configuration" in container.read_until("Imported")
-    os.killpg(container.process.pid, signal.SIGSTOP)
-    assert all(map(is_free, (container.port, container.port + 1000, container.console_port)))
-    assert "ready with 301 configurations" in container.start()
+def test_an_interrupted_import_opens_no_port_and_is_repeated(process):
+    process.mount("import-dev/a.yaml", "a: 1")
+    process.mount("import", SCHEMA + "".join(insert(f"c{n}") for n in range(300)))
+    process.launch()
+    assert "Imported 1 configuration" in process.read_until("Imported")
+    process.suspend()
+    assert all(map(is_free, (process.port, process.port + 1000, process.console_port)))
+    assert "ready with 301 configurations" in process.start()
 
 
 DUMP = SCHEMA + insert("app.yaml")
@@ -279,6 +372,11 @@ def test_a_damaged_source_prevents_startup_until_it_is_repaired(container, name,
     assert "ready with 1 configuration." in container.start()
 
 
+def test_a_failure_of_the_importing_process_prevents_startup(process):
+    process.mount("import/nacos.sql", DUMP[:-10])
+    assert str(process.home / "import/nacos.sql") in process.fail()
+
+
 @pytest.mark.parametrize("rows", ["COPY public.config_info (id) FROM stdin;\n1\n\\.\n", insert("other")])
 def test_a_postgresql_dump_prevents_startup_unless_there_is_a_mysql_dump(container, rows):
     container.mount("import/postgres.sql", f"--\n-- PostgreSQL database dump\n--\n{rows}")
@@ -354,21 +452,21 @@ def test_each_ignored_data_source_causes_one_warning_that_explains_how_to_import
     assert "hunter2" not in output
 
 
-def test_the_plain_registry_warns_of_ignored_logins_and_of_an_unexpected_grpc_port(container):
+def test_the_plain_registry_warns_of_ignored_logins_and_of_an_unexpected_grpc_port(process):
     program = (
         # Use a free port in place of 9848, which another test may need.
         "from rollbook_registry.app.settings import RegistrySettings; "
-        f"RegistrySettings.grpc_port = {container.console_port}; {REGISTRY}"
+        f"RegistrySettings.grpc_port = {process.console_port}; {REGISTRY}"
     )
-    ports = (f"--http-port={container.port}", f"--grpc-port={container.console_port}")
-    container.launch(*ports, program=program, NACOS_AUTH_ENABLE="true")
-    output = container.read_until("grpc_port_mismatch")
+    ports = (f"--http-port={process.port}", f"--grpc-port={process.console_port}")
+    process.launch(*ports, program=program, NACOS_AUTH_ENABLE="true")
+    output = process.read_until("grpc_port_mismatch")
     assert '"variable": "NACOS_AUTH_ENABLE"' in output
-    assert f"set --grpc-port {container.port + 1000}" in output
+    assert f"set --grpc-port {process.port + 1000}" in output
 
 
-def test_a_permission_error_names_the_directory_the_user_and_the_flag(container):
-    container.mount("file", "a")
-    output = container.fail("--data-dir=file/data", program=REGISTRY)
-    assert f"user {os.geteuid()} cannot write {container.home.resolve()}/file/data" in output
+def test_a_permission_error_names_the_directory_the_user_and_the_flag(process):
+    process.mount("file", "a")
+    output = process.fail("--data-dir=file/data", program=REGISTRY)
+    assert f"user {os.geteuid()} cannot write {process.home.resolve()}/file/data" in output
     assert "--data-dir" in output
