@@ -22,10 +22,7 @@ from tests.support.network.ports import free_port
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
 from tests.support.timeouts import TIMEOUT
 
-from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_common.settings.declarations import settings_command
-from rollbook_operator.app import OperatorApp
-from rollbook_operator.settings import OperatorSettings
 from rollbook_sidecar import app as sidecar_app
 from rollbook_sidecar.settings import SidecarSettings
 
@@ -170,12 +167,18 @@ class InProcessOperator(InProcessComponent):
     """An operator that has completed its first reconciliation once it has been entered."""
 
     def __init__(self, *flags):
-        self._settings = parse_settings(OperatorSettings, *flags)
+        self._flags = flags
         self._app = None
 
     async def _run(self):
-        async with KubeApi.from_kubeconfig(self._settings.kubeconfig, user_agent="rollbook-operator") as kube:
-            self._app = OperatorApp(self._settings, kube, health_host="127.0.0.1")
+        # The operator is slow to import, and most suites that use this module do not need it.
+        from rollbook_common.kubernetes.kubernetes_api import KubeApi  # noqa: PLC0415
+        from rollbook_operator.app import OperatorApp  # noqa: PLC0415
+        from rollbook_operator.settings import OperatorSettings  # noqa: PLC0415
+
+        settings = parse_settings(OperatorSettings, *self._flags)
+        async with KubeApi.from_kubeconfig(settings.kubeconfig, user_agent="rollbook-operator") as kube:
+            self._app = OperatorApp(settings, kube, health_host="127.0.0.1")
             await self._app.run_until_stopped()
 
     def _is_ready(self):
