@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+import structlog
 import uvloop
 from tests.support.network.certificates import Authority
 from tests.support.network.raw_clients import connector
@@ -43,6 +44,10 @@ def tls(request, tmp_path):
 @pytest.fixture
 async def start(tmp_path, tls):
     """A function that starts in-process registries, which are stopped after the test."""
+    # By default, structlog renders a traceback with all of its local variables, which takes a second.
+    renderer = structlog.get_config()["processors"][-1]
+    if isinstance(renderer, structlog.dev.ConsoleRenderer):
+        renderer.exception_formatter = structlog.dev.plain_traceback
     async with starter(tmp_path, tls) as start:
         yield start
 

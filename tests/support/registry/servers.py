@@ -6,6 +6,7 @@ import contextlib
 
 import aiohttp
 import msgspec
+from aiohttp import web_app
 from tests.support.timeouts import TIMEOUT
 
 from rollbook import protocol
@@ -137,6 +138,9 @@ async def starter(directory, authority=None):
     """
     tls = authority.trusted() if authority is not None else None
     async with contextlib.AsyncExitStack() as stack:
+        # aiohttp caches the middleware chains of 1,024 handlers for the whole process. That would keep
+        # hundreds of stopped registries in memory, and every full garbage collection would take seconds.
+        stack.callback(web_app._cached_build_middleware.cache_clear)
         connector = aiohttp.TCPConnector(ssl=True if tls is None else tls)
         http = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
 

@@ -397,6 +397,7 @@ async def test_logins_are_audited(registry, trail):
     trail.take()
 
 
+@pytest.mark.thorough
 async def test_the_log_level_does_not_hide_audit_events(tmp_path):
     port = free_port()
     command = Path(sys.executable).with_name("rollbook-registry")

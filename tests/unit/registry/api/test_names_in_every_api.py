@@ -134,7 +134,7 @@ async def test_sdk_and_sidecar_accept_unusual_names(registry):
             )
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 async def test_cli_accepts_unusual_names(registry):
     speaker = await registry.open_raw_session()
     await speaker.attach()

@@ -6,7 +6,7 @@ import typing
 
 import pytest
 from tests.support.registry.expensive_requests import ALSO_COVERED, CASES, MEASURED_ELSEWHERE
-from tests.support.registry.request_costs import filled_registry, measure_with_tracing
+from tests.support.registry.request_costs import Cost, filled_registry, measure_stall, measure_with_tracing
 
 from rollbook import protocol
 
@@ -28,9 +28,26 @@ async def test_every_entry_point_has_a_case(start):
     assert (exempt | ALSO_COVERED) - entry_points == set()
 
 
+async def measure_without_tracing(action):
+    return Cost(await measure_stall(action), 0)
+
+
 @pytest.mark.slow
+async def test_expensive_input_is_handled_or_rejected_cheaply(start):
+    async with filled_registry(start, scale=0.01) as filled:
+        # The first page compiles the templates that all pages share.
+        await filled.send("GET", "/console/search")
+        violations = []
+        for number, case in enumerate(QUICK_CASES):
+            # Tracing allocations is slow, so this test checks the memory use of only a sample of the cases.
+            measure = measure_with_tracing if number % 12 == 0 else measure_without_tracing
+            violations.append(await case.find_violation(filled, measure, margin=5))
+    assert list(filter(None, violations)) == []
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize("part", range(4))
-async def test_expensive_input_is_handled_or_rejected_cheaply(start, part):
+async def test_expensive_input_needs_little_memory(start, part):
     async with filled_registry(start, scale=0.01) as filled:
         # The first page compiles the templates that all pages share.
         await filled.send("GET", "/console/search")

@@ -82,7 +82,11 @@ async def test_features_that_are_off_load_no_code_and_run_no_timers(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("flag", "expected"),
-    [("--nacos", set()), ("--nacos-grpc", {NACOS_HTTP, NACOS_UDP}), ("--nacos-http", {NACOS_GRPC})],
+    [
+        ("--nacos", set()),
+        pytest.param("--nacos-grpc", {NACOS_HTTP, NACOS_UDP}, marks=pytest.mark.thorough),
+        pytest.param("--nacos-http", {NACOS_GRPC}, marks=pytest.mark.thorough),
+    ],
 )
 async def test_a_disabled_nacos_api_is_not_imported(tmp_path, flag, expected):
     registry = await inspect_registry(tmp_path, flag, "false")
@@ -114,8 +118,8 @@ print("cryptography" in sys.modules)
 """
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("has_keys", [False, pytest.param(True, marks=pytest.mark.thorough)])
+@pytest.mark.thorough
+@pytest.mark.parametrize("has_keys", [False, True])
 def test_a_running_registry_imports_cryptography_only_if_it_has_a_keys_file(tmp_path, has_keys):
     (tmp_path / "keys").write_bytes(base64.b64encode(bytes(range(32))))
     command = [sys.executable, "-c", PUBLISH_AND_READ, *(["keys"] if has_keys else [])]

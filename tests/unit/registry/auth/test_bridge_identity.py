@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.tables import for_each
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -103,7 +104,7 @@ async def test_bridge_cannot_write_durable_records_users_or_roles(registry, toke
         assert (await registry.problem(method, path, json=body, token=token))["status"] == expected, path
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("query", "statuses"),
     [("namespace=shop", (201, 200)), ("group=mapping", (201, 200)), ("namespace=public", (403, 403))],
 )

@@ -202,15 +202,17 @@ async def start_probe(start, **settings):
 
 
 @pytest.mark.parametrize("service_roles", [False, True])
-@pytest.mark.parametrize("action", ACTIONS)
-async def test_every_api_requires_the_same_permission(start, action, service_roles):
+async def test_every_api_requires_the_same_permission(start, service_roles):
     probe = await start_probe(start, service_roles=service_roles)
-    allowed, preparer, preparations, requests = ACTIONS[action]
-    for n, (client, request) in enumerate(itertools.product((*USERS, "anonymous"), requests)):
-        for preparation in preparations:
-            assert await probe.is_allowed(preparer, preparation, f"name-{n}")
-        verdict = await probe.is_allowed(client, request, f"name-{n}")
-        assert verdict is (client in allowed[service_roles]), (client, request)
+    # Each request uses a new service or namespace, so that it cannot affect later requests.
+    names = (f"name-{number}" for number in itertools.count())
+    for action, (allowed, preparer, preparations, requests) in ACTIONS.items():
+        for client, request in itertools.product((*USERS, "anonymous"), requests):
+            name = next(names)
+            for preparation in preparations:
+                assert await probe.is_allowed(preparer, preparation, name), (action, preparation)
+            verdict = await probe.is_allowed(client, request, name)
+            assert verdict is (client in allowed[service_roles]), (action, client, request)
 
 
 @pytest.mark.parametrize("service_roles", [False, True])

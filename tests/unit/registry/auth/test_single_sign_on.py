@@ -273,6 +273,7 @@ async def test_an_unrecorded_session_can_be_ended_by_force(start, options):
         assert (await registry.request("DELETE", f"/users/sso:ann/sessions{query}", token=token))[0] == status
 
 
+@pytest.mark.thorough
 async def test_nothing_is_loaded_while_single_sign_on_is_off(tmp_path):
     program = """
 import asyncio, pathlib, sys

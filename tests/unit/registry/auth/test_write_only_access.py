@@ -11,6 +11,7 @@ import pytest
 from tests.support.configs.zip_files import make_zip, upload_zip
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.tables import for_each
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.nacos.payload import Payload, encode_payload
@@ -42,34 +43,40 @@ async def registry(start):
     return registry
 
 
-@pytest.mark.parametrize(
-    ("method", "path", "data", "if_match", "status"),
+@for_each("user", ["ann", "root"])
+@for_each(
+    ("method", "path", "data", "if_match"),
     [
-        ("PUT", CONFIG, "a=1", WRONG, 412),
-        ("DELETE", CONFIG, None, WRONG, 412),
-        (
-            "POST",
-            "/configs",
-            json.dumps({"configs": [{"data_id": "db.properties", "md5": WRONG}]}),
-            None,
-            412,
-        ),
-        ("POST", "/configs", json.dumps({"configs": [{"data_id": "db.properties", "md5": ""}]}), None, 412),
-        ("POST", f"{CONFIG}/rollback", None, WRONG, 412),
-        ("POST", f"{CONFIG}/rollback", None, None, 200),
-        ("PUT", f"{CONFIG}/gray/beta?ips=10.0.0.2", "a=1", WRONG, 412),
-        ("PATCH", f"{CONFIG}/gray/beta?ips=10.0.0.2", None, None, 200),
-        ("DELETE", f"{CONFIG}/gray/beta", None, WRONG, 412),
-        ("POST", f"{CONFIG}/gray/beta/promote", None, WRONG, 412),
-        ("POST", f"{CONFIG}/gray/beta/promote?md5={WRONG}", None, None, 412),
-        ("POST", f"{CONFIG}/gray/beta/promote", None, None, 200),
+        ("PUT", CONFIG, "a=1", WRONG),
+        ("DELETE", CONFIG, None, WRONG),
+        ("POST", "/configs", json.dumps({"configs": [{"data_id": "db.properties", "md5": WRONG}]}), None),
+        ("POST", "/configs", json.dumps({"configs": [{"data_id": "db.properties", "md5": ""}]}), None),
+        ("POST", f"{CONFIG}/rollback", None, WRONG),
+        ("PUT", f"{CONFIG}/gray/beta?ips=10.0.0.2", "a=1", WRONG),
+        ("DELETE", f"{CONFIG}/gray/beta", None, WRONG),
+        ("POST", f"{CONFIG}/gray/beta/promote", None, WRONG),
+        ("POST", f"{CONFIG}/gray/beta/promote?md5={WRONG}", None, None),
+    ],
+)
+async def test_only_readers_see_the_hash_when_a_condition_fails(registry, user, method, path, data, if_match):
+    headers = log_in(user) | ({"If-Match": f'"{if_match}"'} if if_match else {})
+    status, body, headers = await registry.exchange(method, path, data=data, headers=headers)
+    assert status == 412, body
+    assert any(md5 in f"{body} {headers}" for md5 in HASHES) is (user == "root")
+
+
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [
+        ("POST", f"{CONFIG}/rollback"),
+        ("PATCH", f"{CONFIG}/gray/beta?ips=10.0.0.2"),
+        ("POST", f"{CONFIG}/gray/beta/promote"),
     ],
 )
 @pytest.mark.parametrize("user", ["ann", "root"])
-async def test_only_readers_see_the_hash(registry, user, method, path, data, if_match, status):
-    headers = log_in(user) | ({"If-Match": f'"{if_match}"'} if if_match else {})
-    found, body, headers = await registry.exchange(method, path, data=data, headers=headers)
-    assert found == status, body
+async def test_only_readers_see_the_hash_of_reused_content(registry, user, method, path):
+    status, body, headers = await registry.exchange(method, path, headers=log_in(user))
+    assert status == 200, body
     assert any(md5 in f"{body} {headers}" for md5 in HASHES) is (user == "root")
 
 
@@ -96,7 +103,7 @@ STORED = {
 BATCH = json.dumps({"configs": [{"data_id": "db.properties", "text": "a=1"}]})
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("method", "path", "data"),
     [
         ("PUT", CONFIG, "a=1"),
@@ -108,7 +115,7 @@ BATCH = json.dumps({"configs": [{"data_id": "db.properties", "text": "a=1"}]})
         ("POST", f"{CONFIG}/gray/beta/promote", None),
     ],
 )
-@pytest.mark.parametrize("headers", [{}, {"If-Match": "*"}], ids=["plain", "conditional"])
+@for_each("headers", [{}, {"If-Match": "*"}])
 async def test_only_readers_see_stored_fields(registry, method, path, data, headers):
     for user in ("ann", "root"):
         for target, content in (

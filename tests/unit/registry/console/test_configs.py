@@ -367,6 +367,7 @@ async def test_open_page_is_notified_of_changes(registry, ann):
     await until(lambda: registry.server.configs.change_listeners == listeners)
 
 
+@pytest.mark.thorough
 async def test_content_of_the_maximum_size_can_be_edited(registry, ann):
     text = "ä\r\n" * (MAX_CONFIG_BYTES // 4)
     await publish(registry, text, "large.txt")

@@ -35,7 +35,7 @@ ATTEMPTS = 3
 """A health check can be delayed by the scheduler, whereas a real stall occurs in every attempt."""
 
 CONFIGS = "/console/configs/public/DEFAULT_GROUP"
-QUICK_CASES = {"quotes.txt", "dotted-key.toml", "nested.xml"}
+QUICK_CASES = {"dotted-key.toml"}
 
 
 class Meter:

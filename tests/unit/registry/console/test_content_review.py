@@ -46,13 +46,18 @@ async def run_cli(registry, *arguments):
     return re.findall(r"^Warning: \S+ line (.*)", result.stderr, re.MULTILINE)
 
 
-async def test_the_console_and_the_cli_report_the_same_findings(registry, ann, tmp_path, monkeypatch):
-    for name, text, expected in EVERYDAY:
+@pytest.mark.parametrize("cli_step", [5, pytest.param(1, marks=pytest.mark.thorough)])
+async def test_the_console_and_the_cli_report_the_same_findings(
+    registry, ann, tmp_path, monkeypatch, cli_step
+):
+    for number, (name, text, expected) in enumerate(EVERYDAY):
         await ann.open(f"{CONFIGS}/{name}/edit")
         page = await ann.submit(text=re.sub(r"\r?\n", "\r\n", text))
         shown = [html.unescape(line) for line in re.findall(r'role="alert">Line (.*?)\.(?: <a|</p>)', page)]
         assert len(shown) == len(expected), name
         assert ("Publish anyway" in page) is bool(expected), name
+        if number % cli_step:
+            continue
 
         file = tmp_path / name
         file.write_bytes(text.encode())

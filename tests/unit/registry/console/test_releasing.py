@@ -11,6 +11,7 @@ import pytest
 from tests.support.console.config_reviews import APP, find_version, start_with_team
 from tests.support.console.html_client import visitor
 from tests.support.registry.logins import SECRET
+from tests.support.registry.tables import for_each
 
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.core import key_index
@@ -167,7 +168,7 @@ async def test_an_import_does_not_undo_changes_that_were_made_after_the_export(r
         assert len([n for n in ann.form("/console/import-configs") if "take." in n]) == 2 - len(outdated)
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("text", "line"),
     [
         ("SPRING_REDIS_HOST", 3),

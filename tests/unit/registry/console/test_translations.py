@@ -238,7 +238,7 @@ async def test_common_form_errors_are_in_chinese(start):
         assert "ann 无权修改命名空间" in find_alert(await other.open("/console/new-namespace"))
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 async def test_no_form_rejects_a_value_in_english(start):
     registry = await start_with_users(start)
     service = "/console/services/public/DEFAULT_GROUP/orders"

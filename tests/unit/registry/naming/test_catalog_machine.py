@@ -15,7 +15,13 @@ import pytest
 import xxhash
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 from tests.support.registry import catalog_oracle
 from tests.support.registry.catalog import SimulatedCatalog, an_entry, key_of, result_or_error_code
 from tests.support.registry.catalog_oracle import CHECKER, OPERATOR, SESSION, Oracle
@@ -596,7 +602,16 @@ class QuotaMachine(CatalogMachine):
 
 TestCatalogMachine = pytest.mark.thorough(CatalogMachine.TestCase)
 TestCatalogMachine.settings = settings(max_examples=80, stateful_step_count=40, deadline=None)
-TestSelfPreservationMachine = pytest.mark.slow(SelfPreservationMachine.TestCase)
-TestSelfPreservationMachine.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)
-TestQuotaMachine = pytest.mark.slow(QuotaMachine.TestCase)
-TestQuotaMachine.settings = settings(max_examples=30, stateful_step_count=30, deadline=None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("examples", [10, pytest.param(30, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize(
+    ("machine", "steps"),
+    [(SelfPreservationMachine, 40), (QuotaMachine, 30)],
+    ids=["self-preservation", "quotas"],
+)
+def test_catalog_with_limits(machine, steps, examples):
+    run_state_machine_as_test(
+        machine, settings=settings(max_examples=examples, stateful_step_count=steps, deadline=None)
+    )

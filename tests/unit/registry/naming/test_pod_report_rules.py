@@ -211,7 +211,9 @@ def test_pod_that_is_registered_twice_has_one_instance_with_all_metadata(order):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize(
+    "seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(5, 20))]
+)
 def test_replicas_and_restarted_registries_compute_the_same_instances(seed):
     rng, state, replica = random.Random(seed), SimulatedCatalog(), SimulatedCatalog(ordinal=1)
     for _ in range(40):

@@ -309,7 +309,14 @@ def make_event(name, action="config.publish", identity="ann"):
     return {"action": action, "object": name, "identity": identity, "address": "", "result": "success"}
 
 
-@pytest.mark.parametrize("name", ["dingtalk", "wecom", "feishu"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "dingtalk",
+        pytest.param("wecom", marks=pytest.mark.thorough),
+        pytest.param("feishu", marks=pytest.mark.thorough),
+    ],
+)
 async def test_a_burst_is_one_message_that_does_not_hide_a_deletion(chat, name):
     notifier = sender.Notifier(NotificationSettings(**chat.configure(name)), MetricsRegistry())
     async with notifier.keep_sending():

@@ -66,6 +66,13 @@ def test_full_collections_can_be_turned_off():
     assert not any(driver.due(10_000.0) for _ in range(100))
 
 
+@pytest.fixture(autouse=True)
+def _freeze_again():
+    """Freeze the objects that a `GarbageCollector` thaws on exit, so that later tests need not scan them."""
+    yield
+    gc.freeze()
+
+
 @pytest.fixture
 def metrics():
     return CollectorRegistry()

@@ -157,7 +157,7 @@ async def test_plaintext_grpc_clients_wait_for_admission_too(start, monkeypatch)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flooded", ["grpc_port", "session_port"])
+@pytest.mark.parametrize("flooded", ["grpc_port", pytest.param("session_port", marks=pytest.mark.thorough)])
 async def test_silent_connections_to_another_port_do_not_keep_a_dead_http_instance(
     start, flooded, monkeypatch
 ):
@@ -189,7 +189,7 @@ async def test_silent_connections_to_another_port_do_not_keep_a_dead_http_instan
             each.close()
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_fleet_returns_to_an_overloaded_registry_without_losing_an_instance(
     tls_registry, monkeypatch
 ):

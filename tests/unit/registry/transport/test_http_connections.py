@@ -13,6 +13,7 @@ import pytest
 from aiohttp import web
 from tests.support.network.raw_clients import GET, HEALTH, fill, read_metric_value
 from tests.support.registry.catalog import ORDERS, an_entry, key_of
+from tests.support.registry.tables import for_each
 from tests.support.timeouts import NEVER, until
 
 from rollbook import protocol
@@ -235,7 +236,7 @@ async def test_malformed_request_gets_a_problem_and_is_not_logged(
     assert caplog.records == []
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("path", "status", "message"),
     [
         ("/services/orders/instances", 400, b"Content-Encoding"),
@@ -258,7 +259,7 @@ async def test_compressed_body_is_rejected(registry, connect, caplog, path, stat
     assert caplog.records == []
 
 
-@pytest.mark.parametrize("target", ["OPTIONS *", "CONNECT x:80", "GET http://x", "GET http://x?a=b"])
+@for_each("target", ["OPTIONS *", "CONNECT x:80", "GET http://x", "GET http://x?a=b"])
 async def test_target_without_a_path_is_not_found(registry, connect, caplog, target):
     raw = await connect(registry.server.http_port)
     await raw.say(f"{target} HTTP/1.1\r\nHost: x\r\n\r\n".encode())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.network.raw_clients import HEALTH
+from tests.support.registry.tables import for_each
 from tests.support.timeouts import until
 
 from rollbook_registry.transport import long_urls
@@ -35,8 +36,8 @@ def budgets(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [8170, 8191, MAX_URL_BYTES])
-@pytest.mark.parametrize("first_piece", [0, 2, 8000])
+@for_each("size", [8170, 8191, MAX_URL_BYTES])
+@for_each("first_piece", [0, 2, 8000])
 async def test_long_url_is_served(registry, connect, size, first_piece):
     raw, request = await connect(registry.server.http_port), make_request(size)
     await raw.say(HEALTH)
@@ -48,7 +49,7 @@ async def test_long_url_is_served(registry, connect, size, first_piece):
     assert (status, b"orders" in body) == (200, True)
 
 
-@pytest.mark.parametrize(
+@for_each(
     "sent",
     [
         make_request(MAX_URL_BYTES + 1),
@@ -57,7 +58,6 @@ async def test_long_url_is_served(registry, connect, size, first_piece):
         make_request(9000, b"/services?a="),
         make_request(9000, b"/")[: -len(END)],
     ],
-    ids=["one byte", "far", "path", "native", "incomplete"],
 )
 async def test_url_beyond_the_limit_gets_an_error_that_names_it(registry, connect, caplog, sent):
     raw = await connect(registry.server.http_port)
@@ -82,7 +82,7 @@ async def test_unencoded_text_and_a_body_accompany_a_long_url(registry, connect)
     assert (await raw.answer())[1] == content.encode()
 
 
-@pytest.mark.parametrize("character", [b"\0", b"\r", b" ", b"\t"])
+@for_each("character", [b"\0", b"\r", b" ", b"\t"])
 async def test_long_url_with_a_forbidden_character_is_rejected(registry, connect, character):
     raw = await connect(registry.server.http_port)
     await raw.say(make_request(9000).replace(END, character + b"a" + END))

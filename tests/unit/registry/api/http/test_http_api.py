@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.tables import for_each
 from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
@@ -344,7 +345,7 @@ async def test_invalid_body_registers_nothing(registry, method):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
+@for_each(
     ("change", "field"),
     [
         ({"ip": None}, "ip"),
@@ -387,14 +388,14 @@ async def test_too_large_body_gets_413(registry):
     assert (problem["status"], problem["code"]) == (413, "too_large")
 
 
-@pytest.mark.parametrize("path", ["/", "/service", "/services/orders/instances/x/y/z", "/session/x"])
+@for_each("path", ["/", "/service", "/services/orders/instances/x/y/z", "/session/x"])
 async def test_unknown_path_gets_404(registry, path):
     problem = await registry.problem("GET", path)
     assert (problem["status"], problem["code"]) == (404, "not_found")
     assert path in problem["detail"]
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("method", "path", "allowed"),
     [("DELETE", "/services", "GET"), ("POST", "/services/orders", "GET"), ("GET", INSTANCES, "POST")],
 )
@@ -490,7 +491,7 @@ async def test_allowed_hosts_admits_the_host_name_of_a_local_proxy(start):
         assert (await registry.request("GET", "/services", headers={"Host": host}))[0] == status
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("path", "header"),
     [
         ("/services", b"Authorization: Bearer \xff"),

@@ -38,6 +38,7 @@ def resolve_ref(description, schema):
     return schema
 
 
+@pytest.mark.thorough
 async def test_document_is_valid_openapi(description):
     OpenAPIV31SpecValidator(description).validate()
     assert description["openapi"] == "3.1.0"

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.nacos.http_client import Nacos
 from tests.support.registry.catalog import ORDERS, an_entry
+from tests.support.registry.tables import for_each
 
 from rollbook.model import Instance
 from rollbook_registry.api.http.services.prometheus_targets import make_metadata_labels, make_target_group
@@ -117,7 +118,7 @@ async def test_targets_can_be_filtered(settled):
     assert await addresses(settled, "?group=other") == ["[fd00::7]:4"]
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("query", "field"),
     [
         ("?service=", "service"),

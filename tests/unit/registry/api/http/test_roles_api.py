@@ -10,6 +10,7 @@ import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.nacos.http_client import Nacos
 from tests.support.registry.logins import start_with_users
+from tests.support.registry.tables import for_each
 from tests.support.storage.record_exports import encode_export, parse_export
 from tests.support.timeouts import TIMEOUT, until
 
@@ -78,7 +79,7 @@ async def test_role_write_with_a_stale_etag_is_rejected(registry):
         assert (problem["code"], problem["field"]) == ("precondition_failed", "If-Match")
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("role", "field"),
     [
         ({"users": ["a b"]}, "users[0]"),

@@ -193,6 +193,7 @@ async def test_default_values_sent_by_sdks_do_not_clear_stored_details(registry,
 # --- imports and exports -----------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 async def test_concurrent_imports_and_exports_all_succeed(registry):
     imports = [upload_zip(registry, make_zip({f"G/{n}": "a" * 100_000})) for n in range(20)]
     assert [body["data"]["succCount"] for _, body in await asyncio.gather(*imports)] == [1] * 20

@@ -8,6 +8,7 @@ import aiohttp
 import pytest
 from tests.support.nacos.http_client import TEXT, Nacos
 from tests.support.registry.logins import CHEAP
+from tests.support.registry.tables import for_each
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
@@ -73,7 +74,7 @@ async def test_without_nacos_auth_login_succeeds_and_tokens_are_ignored(registry
     assert (await nacos.ok("GET", "/console/server/state"))["auth_enabled"] == "false"
 
 
-@pytest.mark.parametrize("carrier", ["query", "form", "header", "bearer"])
+@for_each("carrier", ["query", "form", "header", "bearer"])
 async def test_token_is_read_from_header_query_and_form(auth_registry, carrier):
     nacos, token = Nacos(auth_registry), await login(auth_registry)
     options = {

@@ -325,6 +325,7 @@ async def test_excess_subscriptions_and_invalid_fields_are_rejected(harness):
 
 @pytest.mark.slow
 async def test_closed_session_leaves_no_subscriptions_or_reference_cycles(harness):
+    gc.freeze()  # This hides the objects of other tests, which would take seconds to scan.
     client = RecordingConfigTransport(harness)
     await client.exchange(SUBSCRIBE, protocol.SubscribeConfig(id=2, data_id="app.yaml", tag="blue"))
     assert harness.center.subscriptions.count == 2

@@ -135,7 +135,9 @@ class Simulation:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(25), 32, 74])
+@pytest.mark.parametrize(
+    "seed", [*range(10), 32, 74, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(10, 25))]
+)
 async def test_client_converges_on_the_current_content_and_never_regresses(tmp_path, seed):
     async with open_config_center(tmp_path, auth="none") as center:
         simulation = Simulation(center, tmp_path, seed)

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from tests.support.network.websocket_frames import UPGRADE
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
+from tests.support.registry.tables import for_each
 from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
@@ -237,7 +238,7 @@ async def test_invalid_frames_are_rejected_and_the_session_continues(registry, s
         assert [(i.port, i.healthy) for i in service.instances.values()] == [(8080, True)]
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("lease", "kind"),
     [("", "session"), ("a b", "session"), ("http/10.0.0.1:80", "session"), ("x" * 257, "operator")],
 )
@@ -255,7 +256,7 @@ async def test_nan_timeout_is_rejected(registry):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
+@for_each(
     "frame",
     [
         protocol.Register(id=1, entries=[an_entry()]),
@@ -265,7 +266,6 @@ async def test_nan_timeout_is_rejected(registry):
         protocol.Close(id=1, uids=["u"]),
         protocol.Synced(id=1),
     ],
-    ids=lambda frame: type(frame).__name__,
 )
 async def test_messages_that_need_a_lease_are_rejected_without_one(speaker, frame):
     problem = await speaker.refused(frame)
@@ -303,7 +303,7 @@ async def test_huge_integers_do_not_break_sessions(registry):
     assert (await (await registry.open_raw_session()).attach()).term == 1
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("fields", "field"),
     [
         ({"pattern": ""}, "pattern"),
@@ -459,7 +459,6 @@ async def test_session_that_disconnects_under_backpressure_is_cleaned_up(registr
 async def test_an_ended_session_is_freed_without_garbage_collection(start, monkeypatch):
     monkeypatch.setattr(message_handlers, "MAX_BARRIER_TIMEOUT", NEVER)
     registry = await start(ack_timeout=NEVER, idle_timeout=NEVER)
-    gc.collect()
     gc.freeze()  # This hides the objects that other tests in this process have left behind.
 
     def live_session_types():

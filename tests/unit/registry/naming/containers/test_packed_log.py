@@ -79,7 +79,7 @@ def test_a_record_that_was_popped_and_added_again_expires_in_its_new_place():
 @pytest.mark.slow
 def test_records_create_no_objects_for_the_garbage_collector():
     log = PackedLog(tuple[str, int], list[int], capacity=5000)
-    gc.collect()
+    gc.freeze()  # This hides the objects of other tests, which would take seconds to list.
     before = len(gc.get_objects())
     for number in range(5000):
         log.append(("orders", number), [number])

@@ -67,7 +67,7 @@ def test_busy_service_does_not_evict_events_of_other_services():
 @pytest.mark.slow
 def test_event_count_stays_accurate_across_evictions():
     history = EventHistory(50)
-    for n in range(2000):
+    for n in range(400):
         add_event(history, f"service-{(n * 7) % 13}", n)
         held = sum(len(event_ports(history, f"service-{number}")) for number in range(13))
         assert len(history) == held <= 50

@@ -121,18 +121,19 @@ def large_config(n):
     return {"dataId": f"large-{n}", "group": "DEFAULT_GROUP", "content": f"{n:08}" * (MIB // 8)}
 
 
-async def test_parallel_large_reads_and_writes_all_succeed(start):
+@pytest.mark.parametrize("count", [10, pytest.param(100, marks=pytest.mark.thorough)])
+async def test_parallel_large_reads_and_writes_all_succeed(start, count):
     registry = await start(nacos_grpc=True, grpc_port=0)
     async with connected(registry.server.grpc_port) as raw:
         request = raw.channel.unary_unary("/Request/request")
         writes = [
-            request(encode_nacos_message("ConfigPublishRequest", **large_config(n))) for n in range(100)
+            request(encode_nacos_message("ConfigPublishRequest", **large_config(n))) for n in range(count)
         ]
         assert {decode_nacos_message(await write)[1]["resultCode"] for write in writes} == {200}
         query = {"group": "DEFAULT_GROUP"}
         reads = [
             request(encode_nacos_message("ConfigQueryRequest", dataId=f"large-{n}", **query))
-            for n in range(100)
+            for n in range(count)
         ]
         for n, read in enumerate(reads):
             assert decode_nacos_message(await read)[1]["content"] == large_config(n)["content"]

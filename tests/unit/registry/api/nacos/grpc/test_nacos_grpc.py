@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from tests.support.nacos.grpc_client import RawGrpcClient, connected, encode_nacos_message, ports
 from tests.support.nacos.http_client import AccessCountingDict
 from tests.support.registry.catalog import ORDERS
+from tests.support.registry.tables import for_each
 from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook.model.identifiers import ServiceKey
@@ -369,7 +370,7 @@ async def test_unknown_service_has_an_empty_list(connect):
     assert (kind, body["serviceInfo"]["hosts"]) == ("QueryServiceResponse", [])
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("kind", "body", "code", "message"),
     [
         ("NoSuchRequest", {}, 302, "RequestHandler Not Found"),

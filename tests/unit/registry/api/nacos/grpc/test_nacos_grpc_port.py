@@ -114,7 +114,7 @@ def logged_events(lines):
     return [event for event in (json.loads(line)["event"] for line in lines) if event != "stalled"]
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 @requires_proc
 async def test_first_clients_are_all_served_while_libraries_load_on_demand(run):
     process, serving = await run("--grpc-port", "0")
@@ -171,7 +171,7 @@ async def test_command_logs_no_goaway_text_and_disconnects_clients_when_it_stops
     assert logged_events(logged) == ["stopped"]
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 async def test_taken_port_is_reported_with_its_flag(run):
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     async with server:

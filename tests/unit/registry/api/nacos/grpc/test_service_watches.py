@@ -7,6 +7,7 @@ import json
 import pytest
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.tables import for_each
 from tests.support.timeouts import until
 
 from rollbook_common.nacos.payload import Payload, encode_payload
@@ -111,7 +112,7 @@ async def test_roles_limit_the_names_in_watches_and_lists(start):
         assert changes == [("ADD_SERVICE", {"b1"}), ("DELETE_SERVICE", {"a2"})]
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("body", "message"),
     [
         ({"pattern": "shop*"}, "NAMESPACE>>GROUP>>NAME"),

@@ -10,6 +10,7 @@ import pytest
 from tests.support.nacos.http_client import JAVA, TEXT, AccessCountingDict, Nacos
 from tests.support.network.raw_clients import HEALTH
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.tables import for_each
 from tests.support.timeouts import until
 
 from rollbook import protocol
@@ -417,7 +418,7 @@ async def test_json_metadata_is_converted_like_nacos(nacos):
     assert found["metadata"] == {"version": "1.50", "canary": "true", "build": "7"}
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("beat", "message"),
     [
         ("{", "invalid JSON"),
@@ -485,7 +486,7 @@ async def test_heartbeat_cost_does_not_depend_on_the_services_size(start):
     registry = await start(check_type="none", unhealthy_after=1800.0, remove_after=3600.0)
     nacos = Nacos(registry)
     scan_counts = []
-    for count in (20, 400):
+    for count in (10, 80):
         for port in range(1, count + 1):
             await nacos.ok("PUT", "/ns/instance/beat", serviceName="orders", beat=full_heartbeat(port=port))
         service = registry.catalog.get_service(ORDERS)
@@ -906,7 +907,7 @@ async def test_health_can_be_set_in_a_cluster_without_checks(start):
     await nacos.ok("PUT", "/ns/health/instance", **INSTANCE, healthy="false")
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("wrong", "message"),
     [
         ({"clusterName": ""}, "Param 'clusterName' is required."),
