@@ -8,7 +8,7 @@ import contextlib
 import aiohttp
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import key_of
-from tests.support.registry.servers import Registry
+from tests.support.registry.servers import Registry, release_stopped_servers
 from tests.support.timeouts import TIMEOUT, until
 
 from rollbook_registry.app.server import RegistryServer
@@ -145,4 +145,5 @@ class Replicas:
 async def replicas(directory, count=3, **settings):
     """Yield a group of unstarted replicas, and stop any that are running on exit."""
     async with contextlib.AsyncExitStack() as stack:
+        stack.callback(release_stopped_servers)
         yield Replicas(directory, count, stack, **settings)

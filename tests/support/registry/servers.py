@@ -19,6 +19,15 @@ from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
 
+def release_stopped_servers():
+    """Clear aiohttp's process-wide cache of middleware chains, which has room for 1,024 handlers.
+
+    The cache would keep hundreds of stopped registries in memory, so that every full garbage collection
+    would take seconds.
+    """
+    web_app._cached_build_middleware.cache_clear()
+
+
 def make_api_context(registry):
     """Return the API context for a registry core that has `RegistrySettings` but no server."""
     settings = registry.settings
@@ -138,9 +147,7 @@ async def starter(directory, authority=None):
     """
     tls = authority.trusted() if authority is not None else None
     async with contextlib.AsyncExitStack() as stack:
-        # aiohttp caches the middleware chains of 1,024 handlers for the whole process. That would keep
-        # hundreds of stopped registries in memory, and every full garbage collection would take seconds.
-        stack.callback(web_app._cached_build_middleware.cache_clear)
+        stack.callback(release_stopped_servers)
         connector = aiohttp.TCPConnector(ssl=True if tls is None else tls)
         http = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
 

@@ -174,6 +174,7 @@ async def test_replica_without_a_catalog_reports_that_it_is_not_ready(cluster):
     assert {r.replication.readiness().reason.value for r in (alone, *two)} <= {"all_bookless", "from_peer"}
 
 
+@pytest.mark.thorough
 async def test_slow_imports_happen_before_a_replica_announces_itself(tmp_path):
     code = """
 import asyncio, pathlib, sys

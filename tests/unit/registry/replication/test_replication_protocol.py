@@ -1365,10 +1365,11 @@ def test_a_lease_larger_than_a_message_is_split_and_joined(cluster):
     )
 
 
-def test_a_full_copy_includes_changes_during_its_transfer():
+@pytest.mark.parametrize("rounds", [40, pytest.param(200, marks=pytest.mark.thorough)])
+def test_a_full_copy_includes_changes_during_its_transfer(rounds):
     """The copy must match the source for any interleaving of parts and later writes."""
     rng = random.Random(5)
-    for _ in range(200):
+    for _ in range(rounds):
         catalog = Catalog(ExpiryTimings())
         own = ReplicationStream(0, boot="b", max_changes=1000, max_bytes=10**6)
         held: dict[str, set[int]] = {}

@@ -22,6 +22,7 @@ def test_invariants_hold_for_sixty_seeds():
     assert not broken, "\n".join(broken)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "plan",
     [
