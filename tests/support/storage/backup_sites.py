@@ -72,6 +72,17 @@ async def site(request, tmp_path):
             yield BackupSite(tmp_path, etcd, url)
 
 
+def alternate_stores(name, cases):
+    """Parametrize a test that uses ``site``, and run each case on one store. The other store is thorough."""
+    stores, parameters = ["sqlite", "etcd"], []
+    for label, case in cases.items() if isinstance(cases, dict) else zip(cases, cases, strict=True):
+        regular, other = stores
+        parameters.append(pytest.param(regular, case, id=f"{regular}-{label}"))
+        parameters.append(pytest.param(other, case, id=f"{other}-{label}", marks=pytest.mark.thorough))
+        stores.reverse()
+    return pytest.mark.parametrize(("site", name), parameters, indirect=["site"])
+
+
 async def publish(registry, name, content):
     data = content.encode() if isinstance(content, str) else content
     status, body, _ = await registry.exchange("PUT", f"/configs/{name}", data=data)

@@ -73,9 +73,13 @@ async def test_silent_pods_are_read(secured_registry):
 ENTRY = {"ip": "fd00::1", "port": 5432, "cluster": "eu", "weight": 2.5, "enabled": False, "ephemeral": False}
 
 
-@pytest.mark.parametrize("name", ["db", "providers:com.acme.Orders:1.0:", "a#b?c%2Fd&e=f", "订单", "a+b"])
-async def test_written_records_are_read_back_for_any_service_name(secured_registry, name):
+async def test_written_records_are_read_back_for_any_service_name(secured_registry):
     _, connect = secured_registry
+    for name in ["db", "providers:com.acme.Orders:1.0:", "a#b?c%2Fd&e=f", "订单", "a+b"]:
+        await check_records_are_read_back(connect, name)
+
+
+async def check_records_are_read_back(connect, name):
     definition = PersistentInstance(
         entry=Entry(service=name, namespace="n", group="g", metadata={"a": "ü"}, instance_id="x", **ENTRY),
         check=Check(type="none"),
@@ -92,7 +96,7 @@ async def test_written_records_are_read_back_for_any_service_name(secured_regist
             await client.discard_persistent_instance(definition.entry.ref)
             await client.save_service_settings(key, None)
         records = await client.read_records()
-        assert (records.persistent_instances, records.settings) == ({}, {})
+        assert (records.persistent_instances, records.settings) == ({}, {}), name
 
 
 async def test_policy_keeps_the_ephemeral_setting_of_nacos_clients(secured_registry):

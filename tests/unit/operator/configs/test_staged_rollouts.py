@@ -130,7 +130,7 @@ async def fleet(monkeypatch, tmp_path):
 async def operator(fleet, monkeypatch):
     monkeypatch.setattr(config_map_sync, "ROUND_PAUSE", 0.01)
     monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 0.01)
-    monkeypatch.setattr(config_map_wait, "POLL_INTERVAL", 0.02)
+    monkeypatch.setattr(config_map_wait, "POLL_INTERVAL", 0.1)
     monkeypatch.setattr(driver, "RETURN_TIME", 30)
     monkeypatch.setattr(driver, "CREATION_TIME", 0)
     monkeypatch.setattr(map_rollout, "RETRY_INTERVAL", 0.1)
@@ -262,7 +262,7 @@ async def test_a_crash_or_a_manual_stop_is_final_even_if_no_operator_was_running
     assert (fleet.list_reached(), await fleet.read_state()) == (["pod-0"], (OLD,))
 
 
-@pytest.mark.parametrize("count", [1, 30])
+@pytest.mark.parametrize("count", [1, pytest.param(30, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("fails", [False, True])
 async def test_keys_that_change_together_reach_the_same_pods_and_share_the_outcome(
     fleet, operator, fails, count
@@ -446,7 +446,7 @@ async def test_the_previous_content_is_restored_if_the_registry_loses_it(fleet, 
     assert await read_rollouts(fleet) == {"app.yaml": ("failed" if has_failed else "running", 5)}
 
 
-@pytest.mark.parametrize("has_volume", [True, False])
+@pytest.mark.parametrize("has_volume", [pytest.param(True, marks=pytest.mark.thorough), False])
 async def test_a_restart_of_the_registry_does_not_skip_the_verification(tmp_path, monkeypatch, has_volume):
     monkeypatch.setattr(judge, "RECONNECT_TIME", 3)
     async with replicas(tmp_path, 1) as cluster, running_application() as application:

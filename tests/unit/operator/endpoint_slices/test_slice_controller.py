@@ -529,8 +529,9 @@ async def test_only_drains_of_exposed_services_wait_for_proxies(
     assert await scene.provider.barrier(an_entry().service_key, timeout=30)
 
 
-async def test_a_burst_is_coalesced_and_its_events_are_bounded(scene, operator):
-    ips = [f"10.1.{n // 250}.{n % 250 + 1}" for n in range(1000)]
+@pytest.mark.parametrize("count", [300, pytest.param(1000, marks=pytest.mark.thorough)])
+async def test_a_burst_is_coalesced_and_its_events_are_bounded(scene, operator, count):
+    ips = [f"10.1.{n // 250}.{n % 250 + 1}" for n in range(count)]
     started = asyncio.get_running_loop().time()
     for n, ip in enumerate(ips):
         await scene.register(ip, *([f"127.0.0.{n // 10 + 1}"] if n % 10 == 0 else []))

@@ -415,17 +415,23 @@ EXAMPLES = int(os.environ.get("WEBHOOK_EXAMPLES", "100"))
 
 
 @pytest.mark.slow
-@hypothesis.settings(deadline=None, max_examples=EXAMPLES, suppress_health_check=list(hypothesis.HealthCheck))
-@hypothesis.given(st.data())
-def test_accepted_pod_is_accepted_with_a_sidecar(data):
-    pod = data.draw(pods())
-    namespace = data.draw(namespaces(pod))
-    pod = apply_defaults(pod, namespace)
-    assert list(admission_errors(pod, namespace)) == [], "the generated pod must be valid"
-    result = inject_sidecar(pod, SETTINGS, "s", "shop", namespace.policies)
-    hypothesis.event(result.reason)
-    after = apply_defaults(patched(pod, result.patch), namespace)
-    assert list(admission_errors(after, namespace)) == []
-    if qos_class(pod["spec"]) == "Guaranteed":
-        assert qos_class(after["spec"]) == "Guaranteed"
-    assert result.reason in {"injected", "no_room", "name_taken", "host_network"}
+@pytest.mark.parametrize("examples", [25, pytest.param(EXAMPLES, marks=pytest.mark.thorough)])
+def test_accepted_pod_is_accepted_with_a_sidecar(examples):
+    @hypothesis.settings(
+        deadline=None, max_examples=examples, suppress_health_check=list(hypothesis.HealthCheck)
+    )
+    @hypothesis.given(st.data())
+    def check(data):
+        pod = data.draw(pods())
+        namespace = data.draw(namespaces(pod))
+        pod = apply_defaults(pod, namespace)
+        assert list(admission_errors(pod, namespace)) == [], "the generated pod must be valid"
+        result = inject_sidecar(pod, SETTINGS, "s", "shop", namespace.policies)
+        hypothesis.event(result.reason)
+        after = apply_defaults(patched(pod, result.patch), namespace)
+        assert list(admission_errors(after, namespace)) == []
+        if qos_class(pod["spec"]) == "Guaranteed":
+            assert qos_class(after["spec"]) == "Guaranteed"
+        assert result.reason in {"injected", "no_room", "name_taken", "host_network"}
+
+    check()

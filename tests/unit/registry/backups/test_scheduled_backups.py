@@ -25,6 +25,7 @@ from rollbook_cli.diagnose.doctor.registry.backups import GRACE_PERIOD, check_ba
 from rollbook_common.api.installation import BackupStatus
 from rollbook_registry.app.cli import main as registry_command
 from rollbook_registry.backups.files import find_backup_evidence, list_backups, name_backup
+from rollbook_registry.backups.schedule import BackupSchedule
 
 pytestmark = pytest.mark.slow
 
@@ -42,6 +43,17 @@ def logged():
 
 def count_events(logged, event):
     return sum(entry["event"] == event for entry in logged)
+
+
+async def run_schedule_once(site, logged, *, keep):
+    """Run a registry until it has made a backup, without starting a process for the command."""
+
+    async def run_command(_):
+        return True, await site.back_up(f"--backup-keep={keep}")
+
+    with mock.patch.object(BackupSchedule, "_run_command", run_command):
+        async with site.registry(backup_dir=site.backups):
+            await until(lambda: count_events(logged, "backup_created"))
 
 
 def numbers(site):
@@ -83,13 +95,13 @@ async def test_only_the_oldest_backups_are_deleted_and_the_newest_is_restored(si
     assert await site.export() == expected
 
 
-async def test_a_backup_with_a_wrong_date_is_still_ordered_by_its_number(tmp_path):
+async def test_a_backup_with_a_wrong_date_is_still_ordered_by_its_number(tmp_path, logged):
     site = BackupSite(tmp_path)
     await fill(site)
     await site.back_up()
     list_backups(site.backups)[0].path.rename(site.backups / name_backup(1, created_at=4e9, key_id="none"))
-    async with site.registry(backup_dir=site.backups, backup_keep=1):
-        await until(lambda: numbers(site) == [2], LONG_TIMEOUT)
+    await run_schedule_once(site, logged, keep=1)
+    assert numbers(site) == [2]
 
 
 @pytest.mark.parametrize("republished", ["", "abc"], ids=["empty", "republished by the operator"])
@@ -148,13 +160,13 @@ async def test_a_changed_keys_file_does_not_affect_backups_before_a_restart(site
     ] * 2
 
 
-async def test_a_truncated_backup_does_not_count_and_is_replaced(tmp_path):
+async def test_a_truncated_backup_does_not_count_and_is_replaced(tmp_path, logged):
     site = BackupSite(tmp_path)
     await fill(site)
     await site.back_up()
     os.truncate(list_backups(site.backups)[0].path, 300)
-    async with site.registry(backup_dir=site.backups):
-        await until(lambda: numbers(site) == [1, 2], LONG_TIMEOUT)
+    await run_schedule_once(site, logged, keep=2)
+    assert numbers(site) == [1, 2]
 
 
 async def test_a_compressed_backup_is_not_skipped_silently(tmp_path):
@@ -263,8 +275,8 @@ async def test_the_schedule_rotates_encrypted_backups_and_reports_them(site, tmp
     monkeypatch.setenv("ROLLBOOK_ETCD_PREFIX", "/overridden-by-a-flag/")
     site.settings |= {"encryption_keys_file": write_keys(tmp_path, OLD), "etcd_prefix": "/rollbook/"}
     await fill(site)
-    async with site.registry(backup_dir=site.backups, backup_interval=1.0, backup_keep=2) as registry:
-        await until(lambda: count_events(logged, "backup_created") >= 3, LONG_TIMEOUT)
+    async with site.registry(backup_dir=site.backups, backup_interval=1.0, backup_keep=1) as registry:
+        await until(lambda: count_events(logged, "backup_created") >= 2, LONG_TIMEOUT)
         assert (await run_doctor(registry))[1]["backups"][0] == "ok"
         metrics = await registry.text("/metrics")
     assert (

@@ -10,20 +10,16 @@ pytestmark = requires_proc
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "shape",
     [
         Shape("text", 25_000, 2400),
-        *(
-            pytest.param(shape, marks=pytest.mark.thorough)
-            for shape in (
-                Shape("chinese", 25_000, 8000),
-                Shape("emoji", 25_000, 6000),
-                Shape("escapes", 25_000, 4000),
-                Shape.largest_files("text", 150),
-                Shape.largest_files("random", 150),
-            )
-        ),
+        Shape("chinese", 25_000, 8000),
+        Shape("emoji", 25_000, 6000),
+        Shape("escapes", 25_000, 4000),
+        Shape.largest_files("text", 150),
+        Shape.largest_files("random", 150),
     ],
     ids=lambda shape: f"{shape.kind}-{shape.size}",
 )

@@ -138,9 +138,9 @@ async def test_nacos_api_never_reveals_or_changes_a_forbidden_configuration(regi
 @pytest.mark.parametrize(
     ("user", "access", "names", "status"),
     [
-        ("ann", "write", ["secret.yaml"], 403),
+        pytest.param("ann", "write", ["secret.yaml"], 403, marks=pytest.mark.thorough),
         ("ann", "write", ["app.yaml", "secret.yaml"], 403),
-        ("ann", "write", ["missing.yaml"], 403),
+        pytest.param("ann", "write", ["missing.yaml"], 403, marks=pytest.mark.thorough),
         ("ann", "read", ["app.yaml"], 403),
         ("ann", "write", ["app.yaml"], 200),
         ("ann", "write-only", ["app.yaml"], 200),

@@ -108,10 +108,15 @@ async def test_concurrent_conditional_writes_lose_no_updates(center):
     assert sorted(map(int, center.catalog.find_config(KEY).content.split())) == list(range(20))
 
 
+def make_largest_content(rng):
+    """Return random printable characters, which compress poorly."""
+    printable = bytes(33 + byte % 94 for byte in range(256))
+    return rng.randbytes(MAX_CONFIG_BYTES).translate(printable)
+
+
 async def test_maximum_size_content_can_be_replaced_and_restored(center):
     rng = random.Random(1)
-    # Random printable characters compress poorly.
-    texts = [bytes(rng.choices(range(33, 127), k=MAX_CONFIG_BYTES)) for _ in range(3)]
+    texts = [make_largest_content(rng) for _ in range(3)]
     for text in texts:
         await center.writer.publish(KEY, text, author=ALICE)
     assert await center.writer.delete(KEY, author=ALICE)
@@ -288,7 +293,7 @@ async def test_record_from_a_newer_registry_is_not_treated_as_missing(center):
 async def test_maximum_size_content_can_be_updated_with_a_maximum_size_schema(center):
     schema, rng = "\u4e2d" * 32_768, random.Random(2)
     for n in range(3):
-        text = bytes(rng.choices(range(33, 127), k=MAX_CONFIG_BYTES))
+        text = make_largest_content(rng)
         await center.writer.publish(KEY, text, author=ALICE, details=ConfigDetails(schema=f"{schema[1:]}{n}"))
         await center.writer.publish(KEY, b"x" + b"\x01" * 60_000, author=ALICE)
     assert center.catalog.restore_version(HistoryKey(KEY, "formal", 5)).content == text

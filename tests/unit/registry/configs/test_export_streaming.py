@@ -13,11 +13,13 @@ import zipfile
 
 import aiohttp
 import pytest
+import structlog.testing
 from tests.support.configs.config_center import ALICE
 from tests.support.timeouts import TIMEOUT
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.configs.archive import ArchiveWriter
+from rollbook_common.program import pacing
 from rollbook_registry.api.nacos.http.configs import zip_exports
 
 pytestmark = pytest.mark.slow
@@ -25,8 +27,9 @@ pytestmark = pytest.mark.slow
 NACOS = "/nacos/v1/cs/configs?exportV2=true"
 CONSOLE = "/console/configs/export?namespace=public"
 COUNT = 16
-CONTENT = base64.b64encode(random.Random(0).randbytes(750_000))
-"""Together, the configurations are larger than the socket buffers even when they are compressed."""
+CONTENT = base64.b64encode(random.Random(0).randbytes(120_000))
+"""Together, the configurations are larger than all buffers of a download, even when they are compressed."""
+BUFFER_BYTES = 65_536
 
 
 async def publish(registry, numbers, content):
@@ -36,18 +39,28 @@ async def publish(registry, numbers, content):
 
 
 @pytest.fixture
-async def download(registry):
+async def download(registry, monkeypatch):
     """Start a download, and return the response without reading its body."""
 
     def make_socket(address):
         connection = socket.socket(*address[:3])
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
         return connection
 
+    def send_with_small_buffer(download, export):
+        connection = download._request.transport.get_extra_info("socket")
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
+        return send(download, export)
+
+    # With small buffers and one configuration in each chunk, even a small export has to wait for its client.
+    send = zip_exports._Download.send
+    monkeypatch.setattr(zip_exports._Download, "send", send_with_small_buffer)
+    monkeypatch.setattr(pacing, "SLICE_SECONDS", 0.0)
     await publish(registry, range(COUNT), CONTENT)
     async with contextlib.AsyncExitStack() as stack:
         connector = aiohttp.TCPConnector(socket_factory=make_socket)
-        http = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
+        http = aiohttp.ClientSession(connector=connector, read_bufsize=BUFFER_BYTES)
+        await stack.enter_async_context(http)
         yield lambda path, method="GET": stack.enter_async_context(http.request(method, registry.url + path))
 
 
@@ -65,7 +78,9 @@ async def test_a_stalled_download_keeps_its_selection_and_does_not_delay_others(
     assert await read_contents(stalled) == [CONTENT] * COUNT
 
 
-async def test_memory_does_not_grow_with_the_size_of_an_export(download):
+@pytest.mark.thorough
+async def test_memory_does_not_grow_with_the_size_of_an_export(registry, download):
+    await publish(registry, range(COUNT), base64.b64encode(random.Random(1).randbytes(750_000)))
     await (await download(f"{NACOS}&dataId=00")).read()
     tracemalloc.start()
     try:
@@ -93,7 +108,7 @@ async def test_an_export_that_fails_midway_does_not_look_complete(registry, monk
     monkeypatch.setattr(ArchiveWriter, "_write_metadata", lambda _: 1 / 0)
     reader, writer = await asyncio.open_connection("127.0.0.1", registry.server.http_port)
     writer.write(f"GET {NACOS} HTTP/{version}\r\nHost: localhost\r\n\r\n".encode())
-    with contextlib.closing(writer), pytest.raises(ConnectionResetError):
+    with structlog.testing.capture_logs(), contextlib.closing(writer), pytest.raises(ConnectionResetError):
         await reader.read()
 
 

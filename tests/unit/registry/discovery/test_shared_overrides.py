@@ -258,9 +258,10 @@ async def test_editing_keeps_the_offline_reason_of_another_key(etcd, registry, r
     assert (stored.enabled, stored.weight, stored.reason) == (False, 7, expected)
 
 
-async def test_pruning_leaves_exactly_the_overrides_in_the_manifests(registry, run):
+@pytest.mark.parametrize("rounds", [8, pytest.param(25, marks=pytest.mark.thorough)])
+async def test_pruning_leaves_exactly_the_overrides_in_the_manifests(registry, run, rounds):
     rng = random.Random(1)
-    for _ in range(25):
+    for _ in range(rounds):
         wanted = {
             name: rng.random() < 0.5 for name in rng.sample(["east", "west", "north"], rng.randint(1, 3))
         }

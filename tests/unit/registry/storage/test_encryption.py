@@ -265,6 +265,7 @@ async def test_one_command_enables_rotates_and_disables_encryption(run_registry,
                 await publish(registry, "busy", content := f"{MARKER} {random.random()}")
                 assert await read(registry, "busy") == content.encode()
                 assert await read(registry, "large") == LARGEST
+                await asyncio.wait([command], timeout=0.05)
             assert key_id.replace("none", "plaintext") in command.result()[1]
             assert {key.data_id for key in changes} == {"busy"}
             status = await describe(registry)

@@ -145,6 +145,7 @@ async def test_etcd_is_refused_until_encryption_is_disabled(old, tmp_path):
             assert await send(registry, "GET", CONFIG) == (200, CONTENT)
 
 
+@pytest.mark.thorough
 async def test_with_a_new_volume_etcd_is_neither_reported_as_empty_nor_claimed(old, tmp_path):
     async with serve_scripted_etcd() as (etcd, url):
         site = Installation(tmp_path, url)
@@ -166,7 +167,8 @@ async def test_with_a_new_volume_etcd_is_neither_reported_as_empty_nor_claimed(o
         assert not any(key.endswith(guard.encode()) for key in etcd.at() for guard in GUARD_RECORDS)
 
 
-@pytest.mark.parametrize("has_snapshot", [pytest.param(False, marks=pytest.mark.thorough), True])
+@pytest.mark.thorough
+@pytest.mark.parametrize("has_snapshot", [False, True])
 async def test_a_rolled_back_replica_never_becomes_ready(old, tmp_path, has_snapshot):
     keys = tmp_path / "keys"
     keys.write_text(KEY)
@@ -194,6 +196,7 @@ async def test_a_rolled_back_replica_never_becomes_ready(old, tmp_path, has_snap
         await cluster.ready(1)
 
 
+@pytest.mark.thorough
 async def test_an_encrypted_export_is_rejected(old, tmp_path):
     site, target = Installation(tmp_path), tmp_path / "target.db"
     await site.publish_and_encrypt()

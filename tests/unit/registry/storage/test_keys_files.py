@@ -50,10 +50,21 @@ def read_ids(directory, content):
     return read_keys_file(directory / "keys").ids
 
 
+@pytest.mark.parametrize("name", SAVED_FILES)
+def test_every_way_of_saving_a_file_yields_the_same_key(tmp_path, name):
+    assert read_ids(tmp_path, SAVED_FILES[name]) == [OLD_ID]
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
 @pytest.mark.parametrize("is_saved_again", [False, True], ids=["as generated", "edited between steps"])
-@pytest.mark.parametrize("name", SAVED_FILES)
+@pytest.mark.parametrize(
+    "name",
+    [
+        name if name in {"no final newline", "UTF-16"} else pytest.param(name, marks=pytest.mark.thorough)
+        for name in SAVED_FILES
+    ],
+)
 def test_the_commands_of_the_guide_keep_every_key_that_is_needed(tmp_path, name, is_saved_again):
     def follow(block):
         """Run a block, and return the IDs of the keys that the registry would find in the Secret."""

@@ -7,6 +7,7 @@ import contextlib
 import functools
 
 import pytest
+import structlog.testing
 from aiohttp import web
 from structlog.testing import capture_logs
 from tests.support.network.ports import free_port
@@ -1080,8 +1081,9 @@ async def test_sink_exception_does_not_fail_writes(etcd, store_and_sink):
 
     batches = []
     store._sink = sink
-    await store.write_batch([KeyChange("a", b"1")])
-    await store.write_batch([KeyChange("b", b"1")])
+    with structlog.testing.capture_logs():  # Rendering the tracebacks would be slow.
+        await store.write_batch([KeyChange("a", b"1")])
+        await store.write_batch([KeyChange("b", b"1")])
     assert len(batches) == 2
 
 

@@ -14,6 +14,7 @@ from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
+from tests.support.registry.servers import starter
 from tests.support.storage.fake_etcd import ScriptedEtcd
 from tests.support.timeouts import until
 
@@ -49,6 +50,7 @@ async def test_large_configurations_need_no_temporary_directory(tmp_path, tempor
     assert temporary.stat().st_mtime == 0
 
 
+@pytest.mark.thorough
 async def test_the_copy_of_etcd_needs_no_temporary_directory(tmp_path, temporary):
     etcd = ScriptedEtcd()
     async with TestServer(etcd.application(), host="127.0.0.1") as server:
@@ -65,19 +67,21 @@ async def test_the_copy_of_etcd_needs_no_temporary_directory(tmp_path, temporary
 
 
 async def test_a_failed_write_does_not_leave_the_store_locked(tmp_path):
-    async with RegistryProcess(tmp_path) as registry:
+    async with starter(tmp_path) as start:
+        registry = await start(data_dir=tmp_path / "book")
         database = tmp_path / "book" / "rulings.db"
         moved = database.rename(tmp_path / "moved")
-        assert (await registry.request("POST", INSTANCES, PERSISTENT))[0] == 503
+        assert (await registry.request("POST", INSTANCES, json=PERSISTENT))[0] == 503
         moved.rename(database)
-        status, body = await registry.request("POST", INSTANCES, PERSISTENT)
+        status, body, _ = await registry.request("POST", INSTANCES, json=PERSISTENT)
         assert status == 201, body
 
 
 async def test_a_running_registry_with_a_long_data_directory_can_be_backed_up(tmp_path):
     directory = tmp_path / ("d" * 150) / ("e" * 150)
-    async with RegistryProcess(directory) as registry:
-        assert (await registry.request("POST", INSTANCES, PERSISTENT))[0] == 201
+    async with starter(tmp_path) as start:
+        registry = await start(data_dir=directory / "book")
+        assert (await registry.request("POST", INSTANCES, json=PERSISTENT))[0] == 201
         arguments = ["export", "--data-dir", str(directory / "book")]
         result = await asyncio.to_thread(CliRunner().invoke, records_main, arguments)
     assert result.exit_code == 0, result.output

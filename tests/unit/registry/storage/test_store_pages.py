@@ -78,6 +78,7 @@ async def test_a_snapshot_expires_instead_of_growing_or_blocking_writes(store, m
     assert [record.value async for page in store.read_pages() for record in page] == [b"new"] * 3
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 async def test_paged_read_does_not_load_all_records_into_memory(store):
     for number in range(40):

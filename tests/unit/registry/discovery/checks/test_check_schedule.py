@@ -8,7 +8,13 @@ import random
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from rollbook_registry.discovery.checks.core import schedule as module
 from rollbook_registry.discovery.checks.core.schedule import CheckSchedule, DueCheck
@@ -265,5 +271,8 @@ class CheckScheduleMachine(RuleBasedStateMachine):
         assert len(self.plan) == len(self.interval)
 
 
-TestCheckScheduleMachine = CheckScheduleMachine.TestCase
-TestCheckScheduleMachine.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+@pytest.mark.parametrize("examples", [15, pytest.param(60, marks=pytest.mark.thorough)])
+def test_the_schedule_matches_its_model(examples):
+    run_state_machine_as_test(
+        CheckScheduleMachine, settings=settings(max_examples=examples, stateful_step_count=40)
+    )

@@ -60,6 +60,7 @@ def count_events(logs, event):
     return sum(entry["event"] == event for entry in logs)
 
 
+@pytest.mark.thorough
 async def test_outages_and_dismissals_survive_a_kill_and_a_clean_restart(tmp_path):
     async def fetch_outages():
         return json.loads((await process.get("/outages"))[1])["outages"]
@@ -80,6 +81,25 @@ async def test_outages_and_dismissals_survive_a_kill_and_a_clean_restart(tmp_pat
         assert await fetch_outages() == expected
         await process.request("POST", "/services/payments/instances", body)
         assert await fetch_outages() == []
+
+
+async def test_outages_and_dismissals_survive_a_clean_restart(start):
+    registry, body = await start(**FAST), {"ip": "10.0.0.1", "port": 80}
+    for service in ("payments", "retired"):
+        await registry.request(
+            "POST", f"/services/{service}/instances", json=body | {"metadata": SHORT_LIVED}
+        )
+
+    async def fetch_names():
+        return {outage["service"] for outage in (await registry.request("GET", "/outages"))[1]["outages"]}
+
+    await until(lambda: len(list_down(registry)) == 2)
+    assert (await registry.request("DELETE", "/outages/retired"))[0] == 204
+    await stop(registry)
+    registry = await start(**FAST)
+    assert await fetch_names() == {"payments"}
+    await registry.request("POST", "/services/payments/instances", json=body)
+    assert await fetch_names() == set()
 
 
 async def test_a_recovery_is_saved_in_the_background(start, file, saved):

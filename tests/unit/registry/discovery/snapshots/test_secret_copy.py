@@ -134,12 +134,13 @@ async def test_a_snapshot_that_does_not_fit_removes_the_outdated_copy(pods, monk
     assert not pods.secret
 
 
+@pytest.mark.parametrize("count", [200, pytest.param(5000, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("is_relayed", [False, True])
-async def test_five_thousand_pods_fit_into_the_secret(pods, is_relayed):
+async def test_up_to_five_thousand_pods_fit_into_the_secret(pods, is_relayed, count):
     """Pods compress poorly, because both the operator and a sidecar register them under random IDs."""
     rng, commands, now = random.Random(1), pods.registry.catalog.registrations, pods.registry.core.now()
     commands.attach_lease("operator", kind=LeaseKind.OPERATOR, term=0, epoch=1, holder=object(), now=now)
-    for _ in range(5000):
+    for _ in range(count):
         uid, lease = (str(uuid.UUID(int=rng.getrandbits(128))) for _ in range(2))
         service, ip = f"service-{rng.randrange(500)}", f"127.1.{rng.randrange(256)}.{rng.randrange(256)}"
         metadata = {"pod": f"{service}-{rng.getrandbits(24):x}", "node": f"node-{rng.randrange(200)}"}
@@ -149,7 +150,7 @@ async def test_five_thousand_pods_fit_into_the_secret(pods, is_relayed):
         reported = make_pod_report(uid, ip, ReportedState.READY) if is_relayed else entry
         commands.register_entries("operator", [reported], now)
     catalog = (await pods.replace()).catalog
-    assert (catalog.lease_count, len(catalog.get_lease("operator").entries)) == (5001, 5000)
+    assert (catalog.lease_count, len(catalog.get_lease("operator").entries)) == (count + 1, count)
 
 
 async def test_a_client_can_deregister_an_instance_before_it_has_registered_it_again(pods):

@@ -658,12 +658,16 @@ class RestartModel:
         self.since = {key: self.since[key] for key in after}
 
 
-@settings(max_examples=150)
-@given(steps=st.lists(steps, max_size=60))
-def test_restart_restores_saved_instances_but_never_removed_instances(steps, tmp_path_factory):
-    directory = tmp_path_factory.mktemp("life")
-    asyncio.run(RestartModel(directory).run(steps))
-    shutil.rmtree(directory)
+@pytest.mark.parametrize("examples", [40, pytest.param(150, marks=pytest.mark.thorough)])
+def test_restart_restores_saved_instances_but_never_removed_instances(tmp_path_factory, examples):
+    @settings(max_examples=examples)
+    @given(steps=st.lists(steps, max_size=60))
+    def check(steps):
+        directory = tmp_path_factory.mktemp("life")
+        asyncio.run(RestartModel(directory).run(steps))
+        shutil.rmtree(directory)
+
+    check()
 
 
 # --- Killing a real process ----------------------------------------------------------------------------

@@ -149,12 +149,19 @@ steps = st.one_of(
 @pytest.mark.parametrize(
     "large", [1, pytest.param(services.LARGE_SERVICE_INSTANCES, marks=pytest.mark.thorough)]
 )
-@settings(max_examples=200)
-@given(st.lists(steps, min_size=20, max_size=60), st.sampled_from(protocol.SUBPROTOCOLS))
-def test_clients_converge_regardless_of_delivery_delays(large, steps, second):
-    # Without a time slice, the delivery of a large list pauses after every step.
-    with patch.object(services, "LARGE_SERVICE_INSTANCES", large), patch.object(pacing, "SLICE_SECONDS", 0.0):
-        check_convergence(ListChangesHarness([protocol.MSGPACK_SUBPROTOCOL, second]), steps)
+@pytest.mark.parametrize("examples", [50, pytest.param(200, marks=pytest.mark.thorough)])
+def test_clients_converge_regardless_of_delivery_delays(large, examples):
+    @settings(max_examples=examples)
+    @given(st.lists(steps, min_size=20, max_size=60), st.sampled_from(protocol.SUBPROTOCOLS))
+    def check(steps, second):
+        # Without a time slice, the delivery of a large list pauses after every step.
+        with (
+            patch.object(services, "LARGE_SERVICE_INSTANCES", large),
+            patch.object(pacing, "SLICE_SECONDS", 0.0),
+        ):
+            check_convergence(ListChangesHarness([protocol.MSGPACK_SUBPROTOCOL, second]), steps)
+
+    check()
 
 
 def check_convergence(harness, steps):

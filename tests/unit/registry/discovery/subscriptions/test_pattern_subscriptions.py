@@ -227,57 +227,67 @@ steps = st.one_of(
 
 
 @pytest.mark.slow
-@settings(max_examples=300)
-@given(st.sets(patterns), st.lists(steps, min_size=10, max_size=60))
-def test_subscribers_to_patterns_have_exactly_the_matching_lists(first, steps):  # noqa: PLR0912  # one branch per step
-    harness = PatternHarness()
-    wire = SimulatedConnection(harness, *first)
-    for what, *arguments in steps:
-        match what:
-            case "put":
-                key, port, weight = arguments
-                harness.enter(key, port, weight=weight)
-            case "drop":
-                harness.drop(*arguments)
-            case "pass":
-                harness.wait(*arguments)
-            case (
-                "follow_pattern" | "unfollow_pattern" | "follow_service" | "unfollow_service" | "refresh_list"
-            ):
-                # The client emits no events for services that it already watched or that the caller
-                # unsubscribes from, so update the mirror directly.
-                if what == "follow_pattern":
-                    wire.found |= {s for s in wire.client.views if arguments[0].matches(s)}
-                before = set(wire.client.views)
-                getattr(wire.client.subscriptions, what)(*arguments)
-                for gone in before - set(wire.client.views):
-                    wire.mirror.pop(gone, None)
-                    wire.found.discard(gone)
-                wire.found -= {s for s in wire.found if not any(p.matches(s) for p in wire.client.patterns)}
-                wire.send()
-            case "read" if wire.up:
-                wire.registry_reads()
-            case "write":
-                wire.registry_writes()
-            case "get" if wire.down:
-                wire.client_reads()
-            case "all":
-                wire.settle()
-            case "reconnect":
-                wire.disconnect()
-                wire.connect()
-            case "restart":
-                wire.disconnect()
-                harness.start()
-                wire.connect()
-            case "settled" if not harness.subscriptions.initial_sync_complete:
-                harness.subscriptions.end_initial_sync()
-                wire.answers.append(protocol.Settled())
-    if not harness.subscriptions.initial_sync_complete:
-        harness.subscriptions.end_initial_sync()
-        wire.answers.append(protocol.Settled())
-    wire.settle()
-    wire.check()
+@pytest.mark.parametrize("examples", [60, pytest.param(300, marks=pytest.mark.thorough)])
+def test_subscribers_to_patterns_have_exactly_the_matching_lists(examples):
+    @settings(max_examples=examples)
+    @given(st.sets(patterns), st.lists(steps, min_size=10, max_size=60))
+    def check(first, steps):  # noqa: PLR0912  # one branch per step
+        harness = PatternHarness()
+        wire = SimulatedConnection(harness, *first)
+        for what, *arguments in steps:
+            match what:
+                case "put":
+                    key, port, weight = arguments
+                    harness.enter(key, port, weight=weight)
+                case "drop":
+                    harness.drop(*arguments)
+                case "pass":
+                    harness.wait(*arguments)
+                case (
+                    "follow_pattern"
+                    | "unfollow_pattern"
+                    | "follow_service"
+                    | "unfollow_service"
+                    | "refresh_list"
+                ):
+                    # The client emits no events for services that it already watched or that the caller
+                    # unsubscribes from, so update the mirror directly.
+                    if what == "follow_pattern":
+                        wire.found |= {s for s in wire.client.views if arguments[0].matches(s)}
+                    before = set(wire.client.views)
+                    getattr(wire.client.subscriptions, what)(*arguments)
+                    for gone in before - set(wire.client.views):
+                        wire.mirror.pop(gone, None)
+                        wire.found.discard(gone)
+                    wire.found -= {
+                        s for s in wire.found if not any(p.matches(s) for p in wire.client.patterns)
+                    }
+                    wire.send()
+                case "read" if wire.up:
+                    wire.registry_reads()
+                case "write":
+                    wire.registry_writes()
+                case "get" if wire.down:
+                    wire.client_reads()
+                case "all":
+                    wire.settle()
+                case "reconnect":
+                    wire.disconnect()
+                    wire.connect()
+                case "restart":
+                    wire.disconnect()
+                    harness.start()
+                    wire.connect()
+                case "settled" if not harness.subscriptions.initial_sync_complete:
+                    harness.subscriptions.end_initial_sync()
+                    wire.answers.append(protocol.Settled())
+        if not harness.subscriptions.initial_sync_complete:
+            harness.subscriptions.end_initial_sync()
+            wire.answers.append(protocol.Settled())
+        wire.settle()
+        wire.check()
+
+    check()
 
 
 @pytest.fixture

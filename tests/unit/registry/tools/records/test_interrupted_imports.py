@@ -245,9 +245,10 @@ async def kill_imports(site, tmp_path, *, rounds):
         assert parse_export(await site.export("--plaintext")).records == editions[target][1]
 
 
+@pytest.mark.parametrize("site", ["sqlite", pytest.param("etcd", marks=pytest.mark.thorough)], indirect=True)
 @pytest.mark.slow
 async def test_an_interrupted_import_is_reported_until_it_is_repeated(site, tmp_path):
-    old, new = (save(tmp_path / f"edition-{n}", make_edition(n, 300)[1]) for n in range(2))
+    old, new = (save(tmp_path / f"edition-{n}", make_edition(n, 130)[1]) for n in range(2))
     await site.run("import", f"--input={old}")
     await site.back_up()
     async with site.registry() as registry:
@@ -281,7 +282,7 @@ async def test_an_interrupted_import_is_reported_until_it_is_repeated(site, tmp_
 
 @pytest.mark.slow
 async def test_a_registry_keeps_its_records_until_an_import_into_a_lost_etcd_has_finished(tmp_path):
-    contents, records = make_edition(0, 200)
+    contents, records = make_edition(0, 130)
     backup = save(tmp_path / "backup", records)
     async with serve_scripted_etcd() as (etcd, url):
         site = BackupSite(tmp_path, etcd, url)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import structlog.testing
-from tests.support.storage.backup_sites import BackupSite, publish
+from tests.support.storage.backup_sites import BackupSite, alternate_stores, publish
 
 from rollbook.model.configs import SOURCE_HEADER, STAGED_HEADER
 from rollbook_registry.tools.records import importer, live_configs
@@ -28,7 +28,7 @@ async def put(registry, path, content, headers=None):
     assert status < 300, body
 
 
-@pytest.mark.parametrize("mode", ["--replace", "--overwrite"])
+@alternate_stores("mode", ["--replace", "--overwrite"])
 async def test_a_restore_keeps_the_content_that_config_maps_own(site, mode):
     async with site.registry() as registry:
         await put(registry, "owned", b"old", OWNED)

@@ -18,13 +18,14 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.network.ports import free_port
-from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.logins import CHEAP, SECRET, start_with_users
 from tests.support.registry.servers import starter
 from tests.support.storage.fake_etcd import ScriptedEtcd
 from tests.support.storage.record_exports import encode_export, parse_export
 from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
+from rollbook_registry.auth.core import password_rules
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.local_socket import SocketStore, serve_store_socket, store_socket_path
@@ -532,6 +533,18 @@ def test_a_file_in_use_without_a_socket_is_reported(tmp_path):
     assert "in use by another process" in result.stderr
 
 
+@pytest.fixture
+def cheap_hashes(monkeypatch):
+    """Make the command and the registry compute every password hash at the lowest cost."""
+    compute = password_rules._compute_scrypt
+    monkeypatch.setattr(
+        password_rules,
+        "_compute_scrypt",
+        lambda password, **options: compute(password, **options | {"cost": CHEAP}),
+    )
+
+
+@pytest.mark.usefixtures("cheap_hashes")
 @pytest.mark.parametrize("store", ["sqlite", "etcd"])
 async def test_reset_password_takes_effect_in_a_running_registry(start, server, tmp_path, store):
     in_etcd = store == "etcd"
@@ -556,6 +569,7 @@ async def test_reset_password_takes_effect_in_a_running_registry(start, server, 
     assert (await registry.request("GET", "/users", token=new))[0] == 200
 
 
+@pytest.mark.usefixtures("cheap_hashes")
 @pytest.mark.parametrize("store", ["sqlite", "etcd"])
 async def test_resets_are_audited_once_even_if_the_registry_is_stopped(server, tmp_path, store):
     settings = {"etcd_endpoints": (server.url,)} if store == "etcd" else {}

@@ -6,7 +6,7 @@ import errno
 
 import pytest
 import structlog.testing
-from tests.support.storage.backup_sites import BackupSite, publish, run_doctor
+from tests.support.storage.backup_sites import BackupSite, alternate_stores, publish, run_doctor
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 from tests.support.storage.record_exports import encode_export, parse_export
 
@@ -117,10 +117,14 @@ async def test_an_empty_backup_replaces_records_only_with_force(site, records):
 # --- damaged configurations ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
+@alternate_stores(
     "damage",
-    [{CONTENT: None}, {CONTENT: b'{"text":"other"}'}, {CONTENT: b'{"packed":"AAAA"}'}, {METADATA: b"{"}],
-    ids=["missing", "different", "corrupted", "metadata"],
+    {
+        "missing": {CONTENT: None},
+        "different": {CONTENT: b'{"text":"other"}'},
+        "corrupted": {CONTENT: b'{"packed":"AAAA"}'},
+        "metadata": {METADATA: b"{"},
+    },
 )
 async def test_export_import_and_doctor_name_a_damaged_configuration(site, damage):
     good = await fill(site)
@@ -143,7 +147,7 @@ async def test_export_import_and_doctor_name_a_damaged_configuration(site, damag
     assert METADATA in (await site.run("import", "--replace", "--keep-unreadable", given=damaged)).stderr
 
 
-@pytest.mark.parametrize("repair", ["PUT", "DELETE"])
+@alternate_stores("repair", ["PUT", "DELETE"])
 async def test_doctor_finds_damage_before_a_restart_and_its_advice_repairs_it(site, repair):
     async with site.registry() as registry:
         await publish(registry, "a", "content")

@@ -12,7 +12,7 @@ import structlog.testing
 from click.testing import CliRunner
 from tests.support.nacos.grpc_client import RawGrpcClient
 from tests.support.network.ports import free_port
-from tests.support.storage.backup_sites import BackupSite, publish, run_doctor, site
+from tests.support.storage.backup_sites import BackupSite, alternate_stores, publish, run_doctor, site
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 from tests.support.timeouts import LONG_TIMEOUT, until
 
@@ -84,7 +84,7 @@ async def run(*words, given=b""):
 # --- the registry ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("evidence", ["directory", "backup", "earlier backup", "truncated backup"])
+@alternate_stores("evidence", ["directory", "backup", "earlier backup", "truncated backup"])
 async def test_an_empty_store_is_not_served_until_the_backup_is_restored(site, evidence):
     await fill(site)
     await site.back_up()
@@ -149,6 +149,7 @@ async def test_a_running_registry_gives_up_the_records_that_etcd_has_lost_once_t
         await publish(registry, "a", "new")
 
 
+@pytest.mark.parametrize("site", ["etcd", pytest.param("sqlite", marks=pytest.mark.thorough)], indirect=True)
 async def test_a_new_installation_needs_no_extra_step_and_has_no_identity_until_it_is_used(site):
     for _ in range(2):
         async with site.registry(backup_dir=site.backups) as registry:
@@ -289,7 +290,7 @@ async def test_the_identity_moves_with_the_records(etcd_site, tmp_path):
 # --- the backups -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("damage", ["first line only", "no closing line", "line missing", "zeroed", "empty"])
+@alternate_stores("damage", ["first line only", "no closing line", "line missing", "zeroed", "empty"])
 async def test_a_damaged_newest_backup_is_skipped_everywhere(site, damage):
     await fill(site)
     for _ in range(2):
