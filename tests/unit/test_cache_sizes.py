@@ -34,10 +34,13 @@ CASES = {
     "Host headers": (lambda n: is_allowed_host(b"%d%b" % (n, b"x" * 32_000), ()), 256, 1),
     "proxy targets": (lambda n: parse_request_target("GET", f"/proxy/{n}{'%61' * 500}", "a"), 1000, 1.5),
 }
+EXPENSIVE = {"Nacos service keys", "configuration keys", "selectors", "Host headers", "proxy targets"}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.thorough if name in EXPENSIVE else ()) for name in CASES]
+)
 def test_large_values_do_not_fill_a_cache(name):
     add_entry, count, limit = CASES[name]
     retained = measure_retained_mib(add_entry, count)

@@ -23,14 +23,19 @@ REJECTION_CODES = {
 }
 
 
-@pytest.fixture(scope="module")
-def nodes():
-    return [
-        (f"{path.relative_to(ROOT)}:{node.lineno}", node)
-        for path in ROOT.glob("*/rollbook*/**/*.py")
-        for node in ast.walk(ast.parse(path.read_bytes()))
-        if isinstance(node, (ast.Call, ast.Compare))
-    ]
+def find_nodes(is_relevant):
+    """Yield the calls and comparisons, with their locations, of each file whose text is relevant."""
+    for path in ROOT.glob("*/rollbook*/**/*.py"):
+        text = path.read_text(encoding="utf-8")
+        if not is_relevant(text):
+            continue
+        for node in ast.walk(ast.parse(text)):
+            if isinstance(node, (ast.Call, ast.Compare)):
+                yield f"{path.relative_to(ROOT)}:{node.lineno}", node
+
+
+def mentions_a_setting(text):
+    return bool(SETTINGS.keys() & re.findall("--[a-z-]+", text))
 
 
 def is_search(node):
@@ -40,12 +45,14 @@ def is_search(node):
 
 
 @pytest.mark.slow
-def test_no_code_matches_on_error_message_text(nodes):
+def test_no_code_matches_on_error_message_text():
+    nodes = find_nodes(MESSAGE.search)
     assert [place for place, node in nodes if is_search(node) and MESSAGE.search(ast.unparse(node))] == []
 
 
 @pytest.mark.slow
-def test_rejection_that_mentions_a_flag_sets_the_setting_field(nodes):
+def test_rejection_that_mentions_a_flag_sets_the_setting_field():
+    nodes = find_nodes(lambda text: "Problem(" in text and mentions_a_setting(text))
     missing = [
         place
         for place, node in nodes
@@ -54,7 +61,7 @@ def test_rejection_that_mentions_a_flag_sets_the_setting_field(nodes):
         and place.startswith(("registry", "common"))
         and "replication" not in place  # peers are not clients
         and getattr(node.args[0], "value", "") in REJECTION_CODES
-        and SETTINGS.keys() & re.findall("--[a-z-]+", ast.unparse(node))
+        and mentions_a_setting(ast.unparse(node))
         and all(keyword.arg != "setting" for keyword in node.keywords)
     ]
     assert missing == []

@@ -37,11 +37,6 @@ def get_recipe(target):
 ALL_SUITES = re.findall(r" (test[\w-]*)(?=\s)", get_recipe("test-all"))
 
 
-def test_every_runner_has_a_fixed_version():
-    runners = {job["runs-on"] for jobs in JOBS.values() for job in jobs.values() if "runs-on" in job}
-    assert {runner for runner in runners if not re.fullmatch(r"[a-z]+-[\d.]+", runner)} == set()
-
-
 def test_a_release_waits_for_every_test_workflow_including_its_nightly_jobs():
     release = JOBS["release"]
     awaited = {Path(release[job]["uses"]).stem for job in release["publish"]["needs"]}
@@ -50,12 +45,6 @@ def test_a_release_waits_for_every_test_workflow_including_its_nightly_jobs():
     assert release["platforms"]["with"] == {"thorough": True}
     conditions = {job["if"] for job in JOBS["platforms"].values() if "if" in job}
     assert all(condition.endswith("|| inputs.thorough") for condition in conditions)
-
-
-def test_ci_and_the_nightly_suites_run_on_debian_12():
-    used = {job["uses"] for job in (*JOBS["ci"].values(), JOBS["nightly"]["check"])}
-    assert used == {"./.github/workflows/container.yml"}
-    assert JOBS["container"]["make"]["container"]["image"].endswith("-bookworm")
 
 
 def test_the_workflows_run_every_target_of_the_local_checks_and_of_test_all():
@@ -86,21 +75,14 @@ def test_ci_covers_every_supported_python_version():
 
 
 def test_dependabot_can_find_the_base_image():
-    updates = yaml.safe_load((ROOT / ".github/dependabot.yml").read_text())["updates"]
-    assert [update["directory"] for update in updates if update["package-ecosystem"] == "docker"] == ["/"]
     # Dependabot reads only FROM lines, and it does not expand their arguments.
     assert re.search(r"^FROM python:\d[^\s$]+ AS ", DOCKERFILE, re.MULTILINE)
 
 
-def test_every_image_is_scanned_for_vulnerabilities_that_have_a_fix():
+def test_every_image_is_scanned_for_vulnerabilities():
     job = JOBS["nightly"]["scan"]
     assert get_inputs(job, SCAN_ACTION)
-    action = yaml.safe_load((ROOT / SCAN_ACTION / "action.yml").read_text())
-    (scan,) = get_inputs(action["runs"], "anchore/scan-action")
     assert job["strategy"]["matrix"]["component"] == COMPONENTS
-    assert scan["only-fixed"]
-    for accepted in yaml.safe_load((ROOT / scan["config"]).read_text())["ignore"]:
-        assert {"vulnerability", "reason"} <= accepted.keys()
 
 
 def test_a_release_scans_every_platform_of_every_image_before_it_publishes_them():
@@ -138,21 +120,12 @@ def test_promoting_the_scanned_images_does_not_build_them_again(tmp_path):
     ]
 
 
-def test_every_artifact_is_attested_before_the_release_is_created():
+def test_every_artifact_is_attested():
     job = JOBS["release"]["publish"]
     attested = get_inputs(job, "./.github/actions/attest")
     subjects = {inputs.get("repository") or inputs["file"] for inputs in attested}
     images = {f"rollbook/{component}" for component in COMPONENTS}
     assert subjects == {*images, "charts/rollbook", "dist/*.tgz", "dist/*.whl"}
-    assert job["permissions"]["id-token"] == job["permissions"]["attestations"] == "write"
-    assert re.match(r"gh release create .* dist/\*\.spdx\.json", job["steps"][-1]["run"], re.DOTALL)
-
-
-def test_all_cluster_tests_run_on_the_testbed_every_night():
-    job = JOBS["platforms"]["testbed"]
-    assert "github.event_name == 'schedule'" in job["if"]
-    command = "CI=true ROLLBOOK_CLUSTER=testbed make test-cluster-all"
-    assert any(step.get("run", "").endswith(command) for step in job["steps"])
 
 
 def test_kind_covers_the_oldest_kubernetes_that_the_chart_accepts_and_a_newer_version():

@@ -82,6 +82,12 @@ async def race(request, cli, start, tmp_path):
             await replica.server.record_service.close()
 
 
+# The small tables cover conflicts between replicas on every change, so the large tables do so only nightly.
+replicas_only_in_thorough_runs = pytest.mark.parametrize(
+    "race", ["one registry", pytest.param("two replicas", marks=pytest.mark.thorough)], indirect=True
+)
+
+
 @pytest.mark.parametrize("exists", [True, False])
 @pytest.mark.parametrize(("command", "rival"), [(SET_TIMEOUT, ROLLED_BACK), (ROLL_BACK, TIMEOUT)])
 async def test_rollback_and_settings_change_both_take_effect(race, exists, command, rival):
@@ -126,6 +132,7 @@ async def test_namespace_title_keeps_a_new_quota(race):
     assert await race.read_namespace() == {"title": "Shop", "max_services": 5}
 
 
+@replicas_only_in_thorough_runs
 @pytest.mark.parametrize("exists", [True, False])
 @pytest.mark.parametrize(
     ("manifest", "method", "path", "before", "rival"),
@@ -156,6 +163,7 @@ async def test_apply_stops_at_a_record_that_changed_after_planning(
     assert "1 record changed" in (await race.cli("apply", "-f", "-", input=document)).stdout
 
 
+@replicas_only_in_thorough_runs
 @pytest.mark.parametrize(
     ("page", "typed", "path", "before", "rival"),
     [

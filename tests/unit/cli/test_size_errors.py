@@ -105,7 +105,8 @@ async def test_oversized_content_error_states_the_content_limit(registry, tmp_pa
     [
         (1, MAX_METADATA_BYTES, MAX_METADATA_BYTES),
         (1, 2 * MAX_CONFIG_BYTES, MAX_METADATA_BYTES),
-        (30_000, 5, MAX_METADATA_PAIRS),
+        (MAX_METADATA_PAIRS + 1, 1, MAX_METADATA_PAIRS),
+        pytest.param(30_000, 5, MAX_METADATA_PAIRS, marks=pytest.mark.thorough),
     ],
 )
 async def test_oversized_metadata_error_states_the_metadata_limit(registry, pairs, length, limit):

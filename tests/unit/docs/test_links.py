@@ -39,7 +39,9 @@ def test_every_mentioned_path_in_the_manual_exists():
     mentioned = {
         (str(path.relative_to(ROOT)), target)
         for path in source_files()
-        for target in MANUAL_PATH.findall(path.read_text(errors="replace"))
+        for line in path.read_text(errors="replace").splitlines()
+        if "docs/" in line  # This check is much faster than the regular expression.
+        for target in MANUAL_PATH.findall(line)
     }
     assert ("README.md", "docs/index.md") in mentioned
     assert sorted(f"{path}: {target}" for path, target in mentioned if not (ROOT / target).exists()) == []

@@ -133,8 +133,19 @@ SPRING_TUTORIAL = "docs/getting-started/spring-cloud.md"
 RUNNABLE_PAGES = [page for page in PAGES if any(runnable_steps(page)) and page != SPRING_TUTORIAL]
 
 
+def is_introduction(page):
+    """Return whether new users start with this page. The examples of all other pages run nightly."""
+    return page == "README.md" or page.startswith("docs/getting-started/")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("page", RUNNABLE_PAGES)
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, marks=() if is_introduction(page) else pytest.mark.thorough)
+        for page in RUNNABLE_PAGES
+    ],
+)
 async def test_examples_work_as_documented(page, tmp_path):
     if shutil.which("curl") is None:
         pytest.skip("curl is not installed")

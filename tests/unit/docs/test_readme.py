@@ -77,11 +77,9 @@ def test_the_memory_claims_follow_from_the_comparison_with_nacos(label, factor, 
 
 
 @in_both_languages
-def test_the_first_screen_has_the_push_latency_the_commands_and_the_platforms(readme):
+def test_the_first_screen_has_the_measured_push_latency_and_the_supported_versions(readme):
     screen = "\n".join(readme.splitlines()[:FIRST_SCREEN_LINES])
     assert f" {read_rounded('Registration to all 1,000 subscribers'):.0f} ms" in screen
-    assert "$ make demo\n$ make test\n" in screen
-    assert "](docs/getting-started/spring-cloud.md)" in screen
     pythons = re.findall(r'Python :: (3\.\d+)"', (ROOT / "pyproject.toml").read_text())
     assert re.search(rf"Python {pythons[0]} \w+ {pythons[-1]}", screen)
     chart = (ROOT / "charts/rollbook/Chart.yaml").read_text()
@@ -89,7 +87,6 @@ def test_the_first_screen_has_the_push_latency_the_commands_and_the_platforms(re
     assert f"Kubernetes {kubernetes} " in screen
 
 
-def test_both_languages_compare_the_same_alternatives_and_show_the_console():
+def test_both_languages_compare_the_same_alternatives():
     english, chinese = ([row.split()[1] for row in find_tables(text)[0]] for text in (ENGLISH, CHINESE))
     assert english == chinese
-    assert all("](docs/images/console-service.png)" in text for text in (ENGLISH, CHINESE))

@@ -54,7 +54,7 @@ def count_frames(client):
     return counted
 
 
-@pytest.mark.parametrize("keep_data", [True, False])
+@pytest.mark.parametrize("keep_data", [True, pytest.param(False, marks=pytest.mark.thorough)])
 async def test_client_registers_again_after_the_registry_is_killed(tmp_path, keep_data):
     async with contextlib.AsyncExitStack() as stack:
         updates = []
@@ -127,6 +127,7 @@ async def test_thousand_known_lists_are_not_sent_again(tmp_path):
             assert all(reader.session.views[key].known for key in reader.session.views)
 
 
+@pytest.mark.thorough
 async def test_stopped_registry_is_replaced_by_another(tmp_path, monkeypatch):
     monkeypatch.setattr(timeouts, "PING_IDLE_SECONDS", 0.5)
     monkeypatch.setattr(timeouts, "PING_TIMEOUT", 2.5)
@@ -181,7 +182,7 @@ async def reasons(registry):
     [
         ("sys.stdin.read()", None, 0),
         ("sys.stdin.read(); raise ValueError('its own')", None, 1),
-        ("sys.stdin.read(); sys.exit(3)", None, 3),
+        pytest.param("sys.stdin.read(); sys.exit(3)", None, 3, marks=pytest.mark.thorough),
         (
             """
             stop = asyncio.Event()

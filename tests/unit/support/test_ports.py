@@ -18,6 +18,7 @@ sys.stdin.read()
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_no_port_is_given_to_two_processes():
     root = Path(__file__).parents[3]
     several = [

@@ -67,7 +67,11 @@ async def test_set_replaces_a_role_in_scripts_and_reports_what_it_removed(roles)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "meanwhile", "status", "users"),
-    [("\n", "", 1, ("root",)), ("y\n", "", 0, ("ann",)), ("y\n", "add team --read b", 1, ("root",))],
+    [
+        pytest.param("\n", "", 1, ("root",), marks=pytest.mark.thorough),
+        ("y\n", "", 0, ("ann",)),
+        pytest.param("y\n", "add team --read b", 1, ("root",), marks=pytest.mark.thorough),
+    ],
     ids=["declined", "confirmed", "outdated"],
 )
 async def test_set_prompts_for_confirmation_on_a_terminal(roles, answer, meanwhile, status, users):

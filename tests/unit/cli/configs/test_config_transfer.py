@@ -250,6 +250,7 @@ def test_case_insensitive_name_collisions_do_not_overwrite_files(tmp_path):
     assert (tmp_path / "g/app").read_text() == "g/app"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("target", ["all.zip", "all"])
 async def test_memory_does_not_grow_with_the_content(registry, run, tmp_path, target):
     for number in range(40):

@@ -32,7 +32,7 @@ from tests.support.sidecar.rollout_fleet import (
 )
 from tests.support.timeouts import until
 
-from rollbook import Client
+from rollbook import Client, timeouts
 from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, SOURCE_HEADER, STAGED_FIX, STAGED_HEADER
 from rollbook_cli.commands import main
 from rollbook_cli.configs import rollout_release
@@ -419,7 +419,9 @@ async def test_the_health_of_a_client_that_ignores_invalid_content_is_not_eviden
 
 
 @pytest.mark.parametrize("is_older", [True, False])
-async def test_a_rollout_parses_the_content_on_behalf_of_an_older_sdk(fleet, is_older):
+async def test_a_rollout_parses_the_content_on_behalf_of_an_older_sdk(fleet, monkeypatch, is_older):
+    # A step ends only after each client has been heard from, and an idle SDK client sends nothing but pings.
+    monkeypatch.setattr(timeouts, "PING_IDLE_SECONDS", 0.2)
     client = Client(fleet.registry.address)
     if is_older:
         del client._connection.client_fields["parse_errors"]

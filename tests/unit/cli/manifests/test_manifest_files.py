@@ -116,7 +116,7 @@ def test_any_value_in_any_field_is_read_or_rejected_with_its_position(tmp_path, 
         ), value
 
 
-@pytest.mark.parametrize("share", [0.04, pytest.param(1, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("share", [0.02, pytest.param(1, marks=pytest.mark.thorough)])
 async def test_values_that_only_the_registry_rejects_are_reported_with_their_file(start, tmp_path, share):
     cli, chance = Cli.as_user(await start_with_users(start), "root", tmp_path), random.Random(1)
     (tmp_path / "content.txt").write_text("content")
@@ -126,15 +126,16 @@ async def test_values_that_only_the_registry_rejects_are_reported_with_their_fil
             assert result.exit_code == 0 or f"(defined at {file}:" in result.stderr, (value, result.output)
 
 
+@pytest.mark.parametrize("rounds", [80, pytest.param(400, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("dump", [yaml.safe_dump, json.dumps], ids=["yaml", "json"])
-def test_a_damaged_file_is_read_or_rejected_with_its_name(tmp_path, dump):
+def test_a_damaged_file_is_read_or_rejected_with_its_name(tmp_path, dump, rounds):
     chance, file = random.Random(1), tmp_path / "a.yaml"
     pieces = [
         *"\x1b\0\t\n\r\x85\xa0\ufeff[]{}:,\"'\\|>%?#", "&a ", "*a", "<<: ", "---\n", "!!int ", "!!bool ",
         "!!float ", "!!timestamp ", "!!binary ", "!!set ", "!!omap ", "!!map ", "!x ",
         '"\\UFFFFFFFF"', "0x", "=",
     ]  # fmt: skip
-    for _ in range(400):
+    for _ in range(rounds):
         text = dump(chance.choice(COMPLETE))
         for _ in range(chance.randint(1, 2)):
             at = chance.choice([found.end() for found in re.finditer(": |\n|.$", text)])

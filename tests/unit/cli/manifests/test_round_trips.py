@@ -274,32 +274,46 @@ CONFIG_EXTREMES = (
 # --- registries ------------------------------------------------------------------------------------------
 
 
+def is_small(group):
+    return sum(len(body) for _method, _path, body, _headers in group) < 10_000
+
+
 def round_trip(writes, *, examples, extremes=()):
-    """Run an asynchronous test for each example, and for ``extremes``, which the registry must accept."""
+    """Run an asynchronous test for each example, and for ``extremes``, which the registry must accept.
+
+    Each example starts several registries, so only the ``thorough`` variant generates all of the examples
+    and includes the extremes that have large bodies.
+    """
 
     def decorate(test):
-        async def run(groups):
+        async def run(groups, *, must_succeed):
             with (
                 tempfile.TemporaryDirectory() as name,
                 # The generated addresses must never be resolved or probed.
                 mock.patch.object(ActiveHealthChecker, "configure_check"),
             ):
                 async with starter(Path(name)) as start:
-                    await test(Trip(start, Path(name), groups, must_succeed=groups is extremes))
+                    await test(Trip(start, Path(name), groups, must_succeed=must_succeed))
 
-        # Shrinking would start thousands of registries.
-        @settings(
-            max_examples=examples,
-            derandomize=True,
-            phases=(Phase.explicit, Phase.generate),
-            suppress_health_check=list(HealthCheck),
-        )
-        @given(writes)
-        @example(extremes)
-        def run_examples(groups):
-            asyncio.run(run(groups))
+        @pytest.mark.parametrize("count", [2, pytest.param(examples, marks=pytest.mark.thorough)])
+        def run_test(count):
+            chosen = tuple(group for group in extremes if count == examples or is_small(group))
 
-        return run_examples
+            # Shrinking would start thousands of registries.
+            @settings(
+                max_examples=count,
+                derandomize=True,
+                phases=(Phase.explicit, Phase.generate),
+                suppress_health_check=list(HealthCheck),
+            )
+            @given(writes)
+            @example(chosen)
+            def run_examples(groups):
+                asyncio.run(run(groups, must_succeed=groups is chosen))
+
+            run_examples()
+
+        return run_test
 
     return decorate
 
@@ -472,6 +486,7 @@ async def test_a_group_that_is_not_ascii_can_be_applied_and_pruned(registry):
     assert await cli.export() == exported
 
 
+@pytest.mark.thorough
 async def test_a_gray_release_with_the_most_addresses_survives_manifests(start, tmp_path):
     source = await start(data_dir=tmp_path / "source", nacos_grpc=True, grpc_port=0)
     target = await start(data_dir=tmp_path / "target")

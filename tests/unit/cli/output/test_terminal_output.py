@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 import sys
@@ -84,16 +83,25 @@ async def read_terminal(url, command, expected):
     return output
 
 
-async def test_terminal_shows_the_codes_of_control_characters(registry):
-    commands = {
-        f"explain orders {KEY}": SHOWN,
-        "config get a.txt": SHOWN,
-        "config watch a.txt": SHOWN,
-        "config diff a.txt": SHOWN,
-        "watch orders -o json": json.dumps(TEXT).replace("\\u0008", "\\b"),
-    }
-    outputs = await asyncio.gather(*(read_terminal(registry.url, *each) for each in commands.items()))
-    assert f"\x1b[32m+a={SHOWN}<0D>\x1b[0m" in outputs[3]
+async def test_terminal_shows_the_codes_of_control_characters_in_a_diff(registry):
+    output = await read_terminal(registry.url, "config diff a.txt", SHOWN)
+    assert f"\x1b[32m+a={SHOWN}<0D>\x1b[0m" in output
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("config get a.txt", SHOWN),
+        pytest.param(f"explain orders {KEY}", SHOWN, marks=pytest.mark.thorough),
+        pytest.param("config watch a.txt", SHOWN, marks=pytest.mark.thorough),
+        pytest.param(
+            "watch orders -o json", json.dumps(TEXT).replace("\\u0008", "\\b"), marks=pytest.mark.thorough
+        ),
+    ],
+    ids=["config get", "explain", "config watch", "watch"],
+)
+async def test_terminal_shows_the_codes_of_control_characters(registry, command, expected):
+    await read_terminal(registry.url, command, expected)
 
 
 async def test_errors_from_the_server_are_sanitized():

@@ -77,20 +77,19 @@ async def test_no_headers_prints_only_rows(run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("command", "status"),
-    [
+async def test_unknown_service_gets_suggestions(run, registry):
+    commands = [
         ("get {}", 1), ("show {}", 1), ("describe {}", 1), ("explain {}", 0), ("events {}", 0),
         ("dismiss {}", 1),
         ("wait {} --timeout 0", 1), ("offline {} a", 1), ("online {} a", 1), ("deregister {} a", 1),
-        ("settings get {}", 1), ("settings set {} --prefer-zone 1", 0), ("override get {}", 0),
+        ("settings get {}", 1), ("override get {}", 0),
         ("override set {} a --weight 1", 1), ("override delete {} a", 1),
-    ],
-)  # fmt: skip
-async def test_unknown_service_gets_suggestions(run, registry, command, status):
+        ("settings set {} --prefer-zone 1", 0),  # This command creates settings, so it comes last.
+    ]  # fmt: skip
     await add(registry, "stock", "?namespace=shop&group=g")
-    for name, hint in (("Ordres", "Did you mean orders?"), ("stock", "try --namespace shop --group g")):
-        assert hint in (await run(*command.format(name).split(), status=status)).stderr
+    for command, status in commands:
+        for name, hint in (("Ordres", "Did you mean orders?"), ("stock", "try --namespace shop --group g")):
+            assert hint in (await run(*command.format(name).split(), status=status)).stderr, command
 
 
 @pytest.mark.slow

@@ -60,8 +60,10 @@ async def finish(process):
     return process.returncode, output.decode(), errors.decode()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_instance_is_deregistered_before_the_command_is_terminated(registry, start_command, number):
+@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.thorough)])
+async def test_instance_is_deregistered_before_the_command_is_terminated(
+    cli, registry, start_command, number
+):
     port = free_port()
     process = await start_command(
         "register", "orders", "--port", str(port), "-m", "version=2", "--at", registry.url,
@@ -70,7 +72,7 @@ async def test_instance_is_deregistered_before_the_command_is_terminated(registr
     async with asyncio.timeout(TIMEOUT):
         for line in (f"orders is registered as 127.0.0.1:{port}\n", "orders is healthy\n"):
             assert (await process.stderr.readline()).decode() == line
-    assert (await finish(await start_command("wait", "orders", "--at", registry.url)))[0] == 0
+    await cli("wait", "orders", "--at", registry.url)
     (found,) = (await registry.request("GET", "/services/orders"))[1]["instances"]
     assert (found["port"], found["ephemeral"]) == (port, True)
     assert found["metadata"] == {"version": "2"}
@@ -130,6 +132,7 @@ async def test_command_is_not_started_without_credentials(start, start_command):
     assert errors.endswith("--token-file, or run `rollbook login`\n")
 
 
+@pytest.mark.thorough
 async def test_connection_errors_name_the_cause_and_the_next_step(start, start_command, tmp_path):
     plain = await start()
     secure = await start(data_dir=tmp_path / "second", **Authority(tmp_path).settings())

@@ -50,28 +50,38 @@ def contents_of(archive):
 
 
 @pytest.mark.slow
-@hypothesis.given(ARCHIVES)
-def test_round_trip_keeps_everything(wanted):
-    data = write_config_archive(wanted.values())
-    archive = ConfigArchive(data)
-    assert contents_of(archive) == dict(wanted.values())
-    assert archive.losses == []
-    assert data == write_config_archive(wanted.values())
-    with zipfile.ZipFile(io.BytesIO(data)) as file:
-        listed = yaml.safe_load(file.read(".metadata.yml"))["metadata"]
-    assert [(item["group"], item["dataId"]) for item in listed] == list(wanted)
+@pytest.mark.parametrize("examples", [15, pytest.param(50, marks=pytest.mark.thorough)])
+def test_round_trip_keeps_everything(examples):
+    @hypothesis.settings(max_examples=examples)
+    @hypothesis.given(ARCHIVES)
+    def check(wanted):
+        data = write_config_archive(wanted.values())
+        archive = ConfigArchive(data)
+        assert contents_of(archive) == dict(wanted.values())
+        assert archive.losses == []
+        assert data == write_config_archive(wanted.values())
+        with zipfile.ZipFile(io.BytesIO(data)) as file:
+            listed = yaml.safe_load(file.read(".metadata.yml"))["metadata"]
+        assert [(item["group"], item["dataId"]) for item in listed] == list(wanted)
+
+    check()
 
 
 @pytest.mark.slow
-@hypothesis.given(ARCHIVES)
-def test_legacy_format_preserves_content_and_application_names(wanted):
-    archive = ConfigArchive(write_config_archive(wanted.values(), old_format=True))
-    found = {config[:2]: (config.app, content) for config, content in contents_of(archive).items()}
-    assert found.keys() == wanted.keys()
-    for key, (config, content) in wanted.items():
-        assert found[key][1] == content
-        if "." in config.data_id.strip(".") and ":" not in "".join(key):
-            assert found[key][0] == config.app
+@pytest.mark.parametrize("examples", [15, pytest.param(50, marks=pytest.mark.thorough)])
+def test_legacy_format_preserves_content_and_application_names(examples):
+    @hypothesis.settings(max_examples=examples)
+    @hypothesis.given(ARCHIVES)
+    def check(wanted):
+        archive = ConfigArchive(write_config_archive(wanted.values(), old_format=True))
+        found = {config[:2]: (config.app, content) for config, content in contents_of(archive).items()}
+        assert found.keys() == wanted.keys()
+        for key, (config, content) in wanted.items():
+            assert found[key][1] == content
+            if "." in config.data_id.strip(".") and ":" not in "".join(key):
+                assert found[key][0] == config.app
+
+    check()
 
 
 def test_a_line_break_in_an_application_name_does_not_corrupt_the_legacy_format():
@@ -240,16 +250,21 @@ def test_encrypted_entry_is_reported_by_name():
 
 
 @pytest.mark.slow
-@hypothesis.given(ARCHIVES, st.data())
-def test_corrupt_archive_is_read_or_cleanly_rejected(wanted, data):
-    archive = bytearray(write_config_archive(wanted.values()))
-    for _ in range(data.draw(st.integers(1, 4))):
-        archive[data.draw(st.integers(0, len(archive) - 1))] = data.draw(st.integers(0, 255))
-    archive = archive[: data.draw(st.integers(0, len(archive)))] if data.draw(st.booleans()) else archive
-    try:
-        contents_of(ConfigArchive(bytes(archive)))
-    except Problem as problem:
-        assert problem.code in {"bad_value", "too_large"}  # noqa: PT017
+@pytest.mark.parametrize("examples", [15, pytest.param(50, marks=pytest.mark.thorough)])
+def test_corrupt_archive_is_read_or_cleanly_rejected(examples):
+    @hypothesis.settings(max_examples=examples)
+    @hypothesis.given(ARCHIVES, st.data())
+    def check(wanted, data):
+        archive = bytearray(write_config_archive(wanted.values()))
+        for _ in range(data.draw(st.integers(1, 4))):
+            archive[data.draw(st.integers(0, len(archive) - 1))] = data.draw(st.integers(0, 255))
+        archive = archive[: data.draw(st.integers(0, len(archive)))] if data.draw(st.booleans()) else archive
+        try:
+            contents_of(ConfigArchive(bytes(archive)))
+        except Problem as problem:
+            assert problem.code in {"bad_value", "too_large"}  # noqa: PT017
+
+    check()
 
 
 def test_files_with_the_same_name_are_imported_only_if_they_are_identical():
@@ -329,6 +344,7 @@ def test_strings_are_read_as_snakeyaml_writes_them(value, expected):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("size", [1_500_000, pytest.param(6_000_000, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize(
     ("name", "start", "line", "cause"),
     [
@@ -341,14 +357,14 @@ def test_strings_are_read_as_snakeyaml_writes_them(value, expected):
     ],
 )
 def test_metadata_with_millions_of_lines_is_rejected_in_proportional_memory(
-    monkeypatch, name, start, line, cause
+    monkeypatch, name, start, line, cause, size
 ):
     monkeypatch.setattr("rollbook_common.configs.archive._BASE_METADATA_ITEMS", 100)  # tracing is slow
-    data = make_zip({"G/a": "1", name: start + line * (6_000_000 // len(line))})
+    data = make_zip({"G/a": "1", name: start + line * (size // len(line))})
     tracemalloc.start()
     try:
         assert cause in expect_rejection(data).detail
-        assert tracemalloc.get_traced_memory()[1] < 8 * 6_000_000
+        assert tracemalloc.get_traced_memory()[1] < 8 * size
     finally:
         tracemalloc.stop()
 

@@ -277,10 +277,11 @@ def read(text, config_type):
     return flatten(restore_lists(root))
 
 
+@pytest.mark.parametrize("rounds", [30, pytest.param(250, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("config_type", ["yaml", "json", "properties"])
-def test_promoting_any_subset_of_differences_changes_exactly_those_keys(config_type):
+def test_promoting_any_subset_of_differences_changes_exactly_those_keys(config_type, rounds):
     rng, promoted = random.Random(1), 0
-    for _ in range(250):
+    for _ in range(rounds):
         values = [base := make_mapping(rng, 3), mutate(rng, base)]
         rng.shuffle(values)
         source, target = (write(rng, value, config_type) for value in values)
@@ -312,4 +313,4 @@ def test_promoting_any_subset_of_differences_changes_exactly_those_keys(config_t
         assert result.startswith("\ufeff") == target.startswith("\ufeff")
         assert "\r\n" not in target or "\n" not in result.replace("\r\n", "")
         promoted += len(chosen)
-    assert promoted > 500
+    assert promoted > 2 * rounds

@@ -246,20 +246,28 @@ TOML_PIECES = [
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
-@given(joined(TOML_STATEMENTS, "\n", 5) | joined(st.sampled_from(TOML_PIECES)).map("a={}".format))
-def test_toml_is_read_as_tomllib_reads_it(text):
-    expected = parse_or_reject(tomllib.loads, text)
-    assert parse_or_reject(parse_config_value, text, "toml") == expected
-    assert bool(check_syntax(text, "toml")) is (expected == INVALID)
+@pytest.mark.parametrize("examples", [75, pytest.param(300, marks=pytest.mark.thorough)])
+def test_toml_is_read_as_tomllib_reads_it(examples):
+    @settings(max_examples=examples)
+    @given(joined(TOML_STATEMENTS, "\n", 5) | joined(st.sampled_from(TOML_PIECES)).map("a={}".format))
+    def check(text):
+        expected = parse_or_reject(tomllib.loads, text)
+        assert parse_or_reject(parse_config_value, text, "toml") == expected
+        assert bool(check_syntax(text, "toml")) is (expected == INVALID)
+
+    check()
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
-@given(joined(st.sampled_from([*'[]{},:"\\ \n01-.e', '"a"', '"a":', '{"a":1', "[1", "null"])))
-def test_json_is_accepted_exactly_if_the_standard_library_accepts_it(text):
-    is_rejected = any("invalid JSON" in finding.message for finding in check_syntax(text, "json"))
-    assert is_rejected is (parse_or_reject(json.loads, text) == INVALID)
+@pytest.mark.parametrize("examples", [75, pytest.param(300, marks=pytest.mark.thorough)])
+def test_json_is_accepted_exactly_if_the_standard_library_accepts_it(examples):
+    @settings(max_examples=examples)
+    @given(joined(st.sampled_from([*'[]{},:"\\ \n01-.e', '"a"', '"a":', '{"a":1', "[1", "null"])))
+    def check(text):
+        is_rejected = any("invalid JSON" in finding.message for finding in check_syntax(text, "json"))
+        assert is_rejected is (parse_or_reject(json.loads, text) == INVALID)
+
+    check()
 
 
 @pytest.mark.thorough

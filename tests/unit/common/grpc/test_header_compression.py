@@ -21,17 +21,23 @@ HEADERS = st.lists(st.tuples(NAMES, VALUES), max_size=8)
 
 
 @pytest.mark.slow
-@settings(max_examples=200)
-@given(
-    st.lists(st.tuples(HEADERS, st.booleans(), st.booleans(), st.none() | st.integers(0, MAX_TABLE_BYTES)))
-)
-def test_decodes_whatever_the_library_encodes(blocks):
-    encoder, decoder = hpack.Encoder(), HeaderDecoder()
-    for headers, huffman, is_sensitive, table_size in blocks:
-        if table_size not in {None, encoder.header_table_size}:
-            encoder.header_table_size = table_size
-        block = encoder.encode([(*header, is_sensitive) for header in headers], huffman=huffman)
-        assert decoder.decode_headers(block) == headers
+@pytest.mark.parametrize("examples", [25, pytest.param(200, marks=pytest.mark.thorough)])
+def test_decodes_whatever_the_library_encodes(examples):
+    @settings(max_examples=examples)
+    @given(
+        st.lists(
+            st.tuples(HEADERS, st.booleans(), st.booleans(), st.none() | st.integers(0, MAX_TABLE_BYTES))
+        )
+    )
+    def check(blocks):
+        encoder, decoder = hpack.Encoder(), HeaderDecoder()
+        for headers, huffman, is_sensitive, table_size in blocks:
+            if table_size not in {None, encoder.header_table_size}:
+                encoder.header_table_size = table_size
+            block = encoder.encode([(*header, is_sensitive) for header in headers], huffman=huffman)
+            assert decoder.decode_headers(block) == headers
+
+    check()
 
 
 def test_references_stay_correct_while_timeouts_cycle_through_the_table():
@@ -42,21 +48,25 @@ def test_references_stay_correct_while_timeouts_cycle_through_the_table():
 
 
 @pytest.mark.slow
-@settings(max_examples=500)
-@given(HEADERS, st.binary(max_size=12), st.integers(0, 30), st.integers(0, 3))
-def test_agrees_with_the_library_about_damaged_blocks(headers, noise, start, length):
-    encoder, ours, library = hpack.Encoder(), HeaderDecoder(), hpack.Decoder(MAX_HEADER_BYTES)
-    first = encoder.encode(headers[:4])
-    assert ours.decode_headers(first) == library.decode(first, raw=True)
-    block = encoder.encode(headers)
-    block = block[:start] + noise + block[start + length :]
-    try:
-        expected = library.decode(block, raw=True)
-    except hpack.HPACKError:
-        with pytest.raises(InvalidHeadersError):
-            ours.decode_headers(block)
-    else:
-        assert ours.decode_headers(block) == expected
+@pytest.mark.parametrize("examples", [75, pytest.param(500, marks=pytest.mark.thorough)])
+def test_agrees_with_the_library_about_damaged_blocks(examples):
+    @settings(max_examples=examples)
+    @given(HEADERS, st.binary(max_size=12), st.integers(0, 30), st.integers(0, 3))
+    def check(headers, noise, start, length):
+        encoder, ours, library = hpack.Encoder(), HeaderDecoder(), hpack.Decoder(MAX_HEADER_BYTES)
+        first = encoder.encode(headers[:4])
+        assert ours.decode_headers(first) == library.decode(first, raw=True)
+        block = encoder.encode(headers)
+        block = block[:start] + noise + block[start + length :]
+        try:
+            expected = library.decode(block, raw=True)
+        except hpack.HPACKError:
+            with pytest.raises(InvalidHeadersError):
+                ours.decode_headers(block)
+        else:
+            assert ours.decode_headers(block) == expected
+
+    check()
 
 
 @given(HEADERS)

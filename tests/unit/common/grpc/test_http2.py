@@ -328,14 +328,18 @@ RANDOM_FRAMES = st.one_of(
 
 
 @pytest.mark.slow
-@settings(max_examples=1000)
-@given(st.lists(RANDOM_FRAMES, max_size=8), st.integers(1, 60))
-def test_random_frames_raise_nothing_and_produce_only_valid_frames(received, read_size):
-    server, data = EchoServer(), b"".join(received)
-    output = parse_frames(server.receive(PREFACE + start_call(1) + data, read_size))
-    assert [type(each) for each in output].count(frames.GoAwayFrame) == server.framing.is_closed
-    assert isinstance(output[-1], frames.GoAwayFrame) == server.framing.is_closed
-    client = ClientFraming(lambda: None, scheme="http", authority="nacos")
-    client.start_call("/a", b"x", is_unary=True)
-    client.receive_bytes(data)
-    assert parse_frames(client.take_output().removeprefix(PREFACE))
+@pytest.mark.parametrize("examples", [150, pytest.param(1000, marks=pytest.mark.thorough)])
+def test_random_frames_raise_nothing_and_produce_only_valid_frames(examples):
+    @settings(max_examples=examples)
+    @given(st.lists(RANDOM_FRAMES, max_size=8), st.integers(1, 60))
+    def check(received, read_size):
+        server, data = EchoServer(), b"".join(received)
+        output = parse_frames(server.receive(PREFACE + start_call(1) + data, read_size))
+        assert [type(each) for each in output].count(frames.GoAwayFrame) == server.framing.is_closed
+        assert isinstance(output[-1], frames.GoAwayFrame) == server.framing.is_closed
+        client = ClientFraming(lambda: None, scheme="http", authority="nacos")
+        client.start_call("/a", b"x", is_unary=True)
+        client.receive_bytes(data)
+        assert parse_frames(client.take_output().removeprefix(PREFACE))
+
+    check()

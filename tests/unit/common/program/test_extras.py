@@ -57,7 +57,8 @@ def test_missing_extra_prints_the_install_command(program):
     ]
 
 
-@pytest.mark.parametrize("source", [pytest.param("checkout", marks=pytest.mark.thorough), "wheel"])
+@pytest.mark.thorough
+@pytest.mark.parametrize("source", ["checkout", "wheel"])
 def test_the_install_commands_work_without_a_package_index(source, tmp_path):
     if source == "wheel":
         build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", tmp_path]
@@ -122,6 +123,7 @@ def test_the_extras_for_development_match_their_dependency_groups(name):
     assert tools == PYPROJECT["dependency-groups"][name]
 
 
+@pytest.mark.thorough
 def test_a_newer_aiohttp_does_not_prevent_startup(tmp_path):
     # Make the installed package look like a later release.
     (tmp_path / "aiohttp").symlink_to(Path(aiohttp.__file__).parent)

@@ -174,16 +174,17 @@ def check_random_history(seed):
 
 
 @pytest.mark.slow
-def test_no_step_passes_in_which_a_selected_application_failed():
+@pytest.mark.parametrize("seeds", [75, pytest.param(750, marks=pytest.mark.thorough)])
+def test_no_step_passes_in_which_a_selected_application_failed(seeds):
     outcomes = Counter()
-    for seed in range(750):
+    for seed in range(seeds):
         try:
             check_random_history(seed)
         except RolloutError:
             outcomes["stopped"] += 1
         else:
             outcomes["promoted"] += 1
-    assert min(outcomes["stopped"], outcomes["promoted"]) > 200
+    assert min(outcomes["stopped"], outcomes["promoted"]) > seeds * 4 // 15
 
 
 @pytest.mark.parametrize("kind", KINDS)

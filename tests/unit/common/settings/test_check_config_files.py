@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import itertools
 import json
 import pkgutil
 import re
@@ -236,27 +237,26 @@ def test_a_valid_file_is_accepted_without_side_effects(case, files, tmp_path, mo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flag", ["--check-config", "--print-config"])
 @pytest.mark.parametrize("case", CASES, ids=describe)
-def test_an_invalid_file_is_reported_with_its_flag_and_without_its_content(case, flag, files):
-    for name in ("missing", "directory", *case.invalid.split()):
+def test_an_invalid_file_is_reported_with_its_flag_and_without_its_content(case, files):
+    names = ("missing", "directory", *case.invalid.split())
+    for flag, name in itertools.product(("--check-config", "--print-config"), names):
         result = check(case, name, files, flag)
-        assert result.exit_code == 2, (name, result.output)
+        assert result.exit_code == 2, (flag, name, result.output)
         assert case.flag in result.stderr
         assert SECRET not in result.output
 
 
-def is_sampled(case, name):
-    """Return whether a case is in the quick sample: one valid and one invalid file per program."""
-    first = next(other for other in CASES if other.program == case.program)
-    return case is first and name in {case.valid, case.invalid.split()[0]}
+def is_sampled(case):
+    """Return whether a case is in the quick sample: one valid and one invalid file of the webhook."""
+    return (case.program, case.flag) == ("webhook", "--sidecar-registry-ca")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "name"),
     [
-        pytest.param(case, name, marks=() if is_sampled(case, name) else pytest.mark.thorough)
+        pytest.param(case, name, marks=() if is_sampled(case) else pytest.mark.thorough)
         for case in CASES
         if (case.program, case.flag) not in RETRIED
         for name in (case.valid, *case.invalid.split())

@@ -274,11 +274,9 @@ def test_variables_of_kubernetes_services_are_ignored(settings):
             )
 
 
-@pytest.mark.parametrize("settings", PROGRAMS, ids=lambda s: s.__name__)
-def test_variables_of_other_programs_are_ignored(settings):
-    own = [item.variable for item in list_settings(settings)]
-    others = {name for part in PROGRAMS for item in list_settings(part) for name in item.variables}
-    check_environment_variables(dict.fromkeys(others | {"ROLLBOOK_AT", "ROLLBOOK_CONFIG"}, "x"), own)
+@pytest.fixture(scope="module")
+def mentioned_variables():
+    """Return the names of the variables that the code, the charts, and the manual mention."""
     named = set()
     for folder in (
         "tests/cluster",
@@ -300,7 +298,15 @@ def test_variables_of_other_programs_are_ignored(settings):
     # Only the standalone image reads this variable. `rollbook-registry` rejects it, because ignoring it
     # could leave the registry running without authentication.
     named.remove("ROLLBOOK_NACOS_ADMIN_PASSWORD")
-    check_environment_variables(dict.fromkeys(named, "x"), own)
+    return named
+
+
+@pytest.mark.parametrize("settings", PROGRAMS, ids=lambda s: s.__name__)
+def test_variables_of_other_programs_are_ignored(settings, mentioned_variables):
+    own = [item.variable for item in list_settings(settings)]
+    others = {name for part in PROGRAMS for item in list_settings(part) for name in item.variables}
+    check_environment_variables(dict.fromkeys(others | {"ROLLBOOK_AT", "ROLLBOOK_CONFIG"}, "x"), own)
+    check_environment_variables(dict.fromkeys(mentioned_variables, "x"), own)
 
 
 def test_service_variable_named_like_a_setting_is_ignored(run):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from pathlib import Path
 
@@ -23,14 +24,22 @@ PROGRAMS = (RegistrySettings, SidecarSettings, OperatorSettings, WebhookSettings
 
 @pytest.fixture
 def run(tmp_path):
+    seen = []
+
+    @functools.cache
+    def prepare(program):
+        """Return the command and its required settings. Both take longer to build than a run takes."""
+        command = settings_command("program", program, summary="", version="0")(seen.append)
+        return command, [item for item in list_settings(program) if item.default is ...]
+
     def run(program, *arguments, file="", **environment):
         """Return the output and the settings, which are ``None`` if the program rejected them."""
-        required = [item for item in list_settings(program) if item.default is ...]
+        command, required = prepare(program)
         lines = [f'{item.key} = "{item.key}"' for item in required if f"\n{item.key} =" not in f"\n{file}"]
         (tmp_path / "settings.toml").write_text("\n".join([*lines, file]))
-        seen = []
+        seen.clear()
         result = CliRunner().invoke(
-            settings_command("program", program, summary="", version="0")(seen.append),
+            command,
             ["--config", str(tmp_path / "settings.toml"), *arguments],
             env=environment,
             catch_exceptions=False,

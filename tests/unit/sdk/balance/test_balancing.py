@@ -599,43 +599,49 @@ ROTATING_STRATEGIES = {"round-robin", "smooth-weighted-round-robin", "least-conn
 
 
 @pytest.mark.slow
-@given(
-    st.sampled_from(sorted(balance.STRATEGIES)),
-    st.lists(st.integers(1, 9), min_size=2, max_size=12),
-    st.floats(0, 1),
-    st.integers(),
-)
-@settings(max_examples=150, deadline=None)
-def test_retries_respect_weights_and_do_not_skew_first_attempts(name, weights, failing, seed):
-    instances = weighted({f"i{n}": weight for n, weight in enumerate(weights)})
-    good = {i.key: 1 if name in IGNORE_WEIGHTS else i.weight for i in instances}
-    for i in instances[: round(failing * (len(instances) - 1))]:
-        del good[i.key]
-    undisturbed, balancer = (balance.Balancer(make_context(seed), Balancing(strategy=name)) for _ in range(2))
-    count = 1000
-    first, again = collections.Counter(), collections.Counter()
-    for _ in range(count):
-        tried = []
-        chosen = balancer.pick(instances, instances).key
-        first[chosen] += 1
+@pytest.mark.parametrize("examples", [30, pytest.param(150, marks=pytest.mark.thorough)])
+def test_retries_respect_weights_and_do_not_skew_first_attempts(examples):
+    @settings(max_examples=examples)
+    @given(
+        st.sampled_from(sorted(balance.STRATEGIES)),
+        st.lists(st.integers(1, 9), min_size=2, max_size=12),
+        st.floats(0, 1),
+        st.integers(),
+    )
+    def check(name, weights, failing, seed):
+        instances = weighted({f"i{n}": weight for n, weight in enumerate(weights)})
+        good = {i.key: 1 if name in IGNORE_WEIGHTS else i.weight for i in instances}
+        for i in instances[: round(failing * (len(instances) - 1))]:
+            del good[i.key]
+        undisturbed, balancer = (
+            balance.Balancer(make_context(seed), Balancing(strategy=name)) for _ in range(2)
+        )
+        count = 1000
+        first, again = collections.Counter(), collections.Counter()
+        for _ in range(count):
+            tried = []
+            chosen = balancer.pick(instances, instances).key
+            first[chosen] += 1
+            if name in ROTATING_STRATEGIES:
+                assert chosen == undisturbed.pick(instances, instances).key
+            while chosen not in good:
+                tried.append(chosen)
+                chosen = balancer.pick(instances, instances, tried=tried).key
+                assert chosen not in tried
+                again[chosen] += 1
         if name in ROTATING_STRATEGIES:
-            assert chosen == undisturbed.pick(instances, instances).key
-        while chosen not in good:
-            tried.append(chosen)
-            chosen = balancer.pick(instances, instances, tried=tried).key
-            assert chosen not in tried
-            again[chosen] += 1
-    if name in ROTATING_STRATEGIES:
-        served = sum(again[key] for key in good)
-        for key, weight in good.items():
-            assert abs(again[key] - served * weight / sum(good.values())) < 2, again
-        return
-    for i in instances:
-        share = 1 / len(weights) if name in IGNORE_WEIGHTS else i.weight / sum(weights)
-        tolerance = 5 * math.sqrt(count * share * (1 - share)) + 1
-        if name == "consistent-hash":
-            tolerance += 5 * count * share / math.sqrt(balance_ring.count_ring_points(instances)[i.key])
-        assert abs(first[i.key] - count * share) <= tolerance, first
+            served = sum(again[key] for key in good)
+            for key, weight in good.items():
+                assert abs(again[key] - served * weight / sum(good.values())) < 2, again
+            return
+        for i in instances:
+            share = 1 / len(weights) if name in IGNORE_WEIGHTS else i.weight / sum(weights)
+            tolerance = 5 * math.sqrt(count * share * (1 - share)) + 1
+            if name == "consistent-hash":
+                tolerance += 5 * count * share / math.sqrt(balance_ring.count_ring_points(instances)[i.key])
+            assert abs(first[i.key] - count * share) <= tolerance, first
+
+    check()
 
 
 def test_first_requests_stay_even_if_one_of_two_instances_fails():

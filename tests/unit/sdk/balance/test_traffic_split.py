@@ -172,55 +172,60 @@ def test_picks_and_xds_match_the_shares_in_the_console(split, instances, prefer_
 
 
 @pytest.mark.slow
-@settings(deadline=None, derandomize=True)
-@given(
-    split=splits(),
-    instances=fleets(),
-    faults=st.lists(st.sampled_from(["none", "fails", "hangs"]), min_size=13, max_size=13),
-    threshold=st.sampled_from([None, 0.5, 1.0]),
-    clusters=st.sampled_from([None, frozenset("a")]),
-    prefer_zone=st.sampled_from([0.0, 0.7]),
-    strategy=st.sampled_from(sorted(balance.STRATEGIES)),
-)
-def test_no_failure_gives_a_canary_more_than_its_percentage(
-    split, instances, faults, threshold, clusters, prefer_zone, strategy
-):
+@pytest.mark.parametrize("examples", [15, pytest.param(50, marks=pytest.mark.thorough)])
+def test_no_failure_gives_a_canary_more_than_its_percentage(examples):
     """Send requests with retries through the sidecar's picker, to instances that fail or hang."""
-    balancing = Balancing(split=split, prefer_zone=prefer_zone, strategy=strategy)
-    view = ServiceView(ServiceKey("public", "DEFAULT_GROUP", "orders"))
-    view.restore_from_cache(instances, "1", protect_threshold=threshold, balancing=balancing)
-    snapshot, now = ListSnapshot(view, "1"), 0.0
-    picker = InstancePicker(zone=lambda: "a", rng=random.Random(1), clock=lambda: now)
-    requests, reached = 600, Counter()
-    for key in KEYS[:requests]:
-        now += 0.2
-        tried = {}
-        while len(tried) < 3 and (
-            chosen := picker.pick_instance(
-                snapshot, instance_filter=InstanceFilter(clusters), key=key, tried=tried
-            )
-        ):
-            tried[chosen.key], fault = find_subset(split, chosen), faults[chosen.port]
-            picker.feedback.begun(chosen.key)
-            if fault != "hangs":
-                picker.feedback.ended(chosen.key, 0.0, failed=fault == "fails")
-            if fault == "none":
-                break
-        reached.update(set(tried.values()))
 
-    percentages = list_percentages(split)
-    if any(percentages[find_subset(split, i)] for i in balance.eligible(instances)):
-        assert all(percentages[n] for n in reached), "a subset at 0% received a request"
-    local = balance.eligible(InstanceFilter(clusters).filter_instances(instances), threshold)
-    serving = {n for i in local if percentages[n := find_subset(split, i)]}
-    if serving:
-        assert reached.total() >= requests, "a request found no instance"
-        # Hash keys follow the percentages only statistically.
-        tolerance = 7 if strategy == "consistent-hash" else 2
-        exceeding = {n for n, count in reached.items() if count / requests * 100 > percentages[n] + tolerance}
-        largest = {n for n in serving if percentages[n] == max(percentages[other] for other in serving)}
-        assert len(exceeding) <= 1
-        assert exceeding <= ({len(split)} if len(split) in serving else largest)
+    @settings(max_examples=examples, derandomize=True)
+    @given(
+        split=splits(),
+        instances=fleets(),
+        faults=st.lists(st.sampled_from(["none", "fails", "hangs"]), min_size=13, max_size=13),
+        threshold=st.sampled_from([None, 0.5, 1.0]),
+        clusters=st.sampled_from([None, frozenset("a")]),
+        prefer_zone=st.sampled_from([0.0, 0.7]),
+        strategy=st.sampled_from(sorted(balance.STRATEGIES)),
+    )
+    def check(split, instances, faults, threshold, clusters, prefer_zone, strategy):
+        balancing = Balancing(split=split, prefer_zone=prefer_zone, strategy=strategy)
+        view = ServiceView(ServiceKey("public", "DEFAULT_GROUP", "orders"))
+        view.restore_from_cache(instances, "1", protect_threshold=threshold, balancing=balancing)
+        snapshot, now = ListSnapshot(view, "1"), 0.0
+        picker = InstancePicker(zone=lambda: "a", rng=random.Random(1), clock=lambda: now)
+        requests, reached = 600, Counter()
+        for key in KEYS[:requests]:
+            now += 0.2
+            tried = {}
+            while len(tried) < 3 and (
+                chosen := picker.pick_instance(
+                    snapshot, instance_filter=InstanceFilter(clusters), key=key, tried=tried
+                )
+            ):
+                tried[chosen.key], fault = find_subset(split, chosen), faults[chosen.port]
+                picker.feedback.begun(chosen.key)
+                if fault != "hangs":
+                    picker.feedback.ended(chosen.key, 0.0, failed=fault == "fails")
+                if fault == "none":
+                    break
+            reached.update(set(tried.values()))
+
+        percentages = list_percentages(split)
+        if any(percentages[find_subset(split, i)] for i in balance.eligible(instances)):
+            assert all(percentages[n] for n in reached), "a subset at 0% received a request"
+        local = balance.eligible(InstanceFilter(clusters).filter_instances(instances), threshold)
+        serving = {n for i in local if percentages[n := find_subset(split, i)]}
+        if serving:
+            assert reached.total() >= requests, "a request found no instance"
+            # Hash keys follow the percentages only statistically.
+            tolerance = 7 if strategy == "consistent-hash" else 2
+            exceeding = {
+                n for n, count in reached.items() if count / requests * 100 > percentages[n] + tolerance
+            }
+            largest = {n for n in serving if percentages[n] == max(percentages[other] for other in serving)}
+            assert len(exceeding) <= 1
+            assert exceeding <= ({len(split)} if len(split) in serving else largest)
+
+    check()
 
 
 @pytest.mark.parametrize("strategy", balance.STRATEGIES)
