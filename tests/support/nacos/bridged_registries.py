@@ -68,6 +68,9 @@ class Sides:
         with_remote: Whether to start the remote registry. Without it, pass ``--remote`` to each bridge.
     """
 
+    registry_type, bridge_type = RegistryProcess, BridgeProcess
+    times = TIMES
+
     def __init__(self, directory: Path, *, with_remote: bool = True) -> None:
         self._directory = directory
         self._with_remote = with_remote
@@ -91,8 +94,8 @@ class Sides:
         """Start the ``local`` or ``remote`` registry. After a restart, it has the same ports and data."""
         http, session = self._ports[side]
         ports = (f"--http-port={http}", f"--grpc-port={http + 1000}", f"--session-port={session}")
-        registry = RegistryProcess(
-            self._directory / side, *TIMES, "--host=127.0.0.1", "--nacos-grpc=true", *ports, *flags
+        registry = self.registry_type(
+            self._directory / side, *self.times, "--host=127.0.0.1", "--nacos-grpc=true", *ports, *flags
         )
         setattr(self, side, await self._stack.enter_async_context(registry))
         return registry
@@ -112,7 +115,18 @@ class Sides:
 
     async def bridge(self, *flags: str, ready: bool = True) -> BridgeProcess:
         """Start a bridge, and wait until it is ready or, with ``ready=False``, until its port is open."""
-        bridge = await self._stack.enter_async_context(BridgeProcess(*self.flags, *flags))
+        return await self._start_bridge(self.bridge_type(*self.flags, *flags), ready=ready)
+
+    async def bridge_process(self, *flags: str, ready: bool = True) -> BridgeProcess:
+        """Like `bridge`, but start a process even if a subclass runs its bridges in the test."""
+        return await self._start_bridge(BridgeProcess(*self.flags, *flags), ready=ready)
+
+    async def dry_run(self, *flags: str) -> tuple[int, str, str]:
+        """Return the exit status, standard output, and standard error of a bridge's dry run."""
+        return await run_to_completion(*COMMAND, *self.flags, *flags, "--dry-run")
+
+    async def _start_bridge(self, bridge: BridgeProcess, *, ready: bool) -> BridgeProcess:
+        await self._stack.enter_async_context(bridge)
         await (bridge.wait_ready() if ready else bridge.wait_for_log_event("started"))
         return bridge
 

@@ -1,14 +1,23 @@
+from functools import partial
+
 import pytest
 import structlog.testing
 from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fixtures import fake_nacos, nacos, real_nacos_address  # noqa: F401
+from tests.support.nacos.in_process_sides import InProcessSides
 from tests.support.nacos.migration_cli import Cli
 from tests.support.registry.fixtures import start, tls  # noqa: F401
 
 
 @pytest.fixture
-async def local_only(tmp_path):
-    async with Sides(tmp_path, with_remote=False) as sides:
+def make_sides(request, tmp_path):
+    """Create the sides as real processes for a ``thorough`` test, and in-process for any other test."""
+    return partial(Sides if request.node.get_closest_marker("thorough") else InProcessSides, tmp_path)
+
+
+@pytest.fixture
+async def local_only(make_sides):
+    async with make_sides(with_remote=False) as sides:
         yield sides
 
 

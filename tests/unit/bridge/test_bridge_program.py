@@ -4,11 +4,13 @@ import asyncio
 import json
 import socket
 import sys
+from types import SimpleNamespace
 
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
 from tests.support.nacos.fake_server import FakeNacos
+from tests.support.nacos.migration_cli import Cli
 from tests.support.timeouts import TIMEOUT
 
 from rollbook import Client, Entry
@@ -19,8 +21,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-async def sides(tmp_path):
-    async with Sides(tmp_path) as started:
+async def sides(make_sides):
+    async with make_sides() as started:
         yield started
 
 
@@ -33,7 +35,8 @@ async def register(sides, registry, service, **fields):
 
 
 async def run_cli(url, *arguments):
-    return await run_to_completion(sys.executable, "-m", "rollbook_cli", "--at", url, *arguments)
+    result = await Cli(SimpleNamespace(url=url)).run(*arguments)
+    return result.exit_code, result.stdout, result.stderr
 
 
 async def find_errors(bridge):
@@ -45,7 +48,7 @@ async def find_errors(bridge):
 
 async def test_readiness_waits_for_the_first_synchronization_and_survives_an_outage(local_only):
     await register(local_only, local_only.local, "orders")
-    bridge = await local_only.bridge(ready=False)
+    bridge = await local_only.bridge_process(ready=False)
     await bridge.wait_for_log_event("link_down")
     assert [(await bridge.get(path))[0] for path in ("/healthz", "/readyz")] == [200, 503]
     assert "firewalls" in (await find_errors(bridge))[0]["advice"]
@@ -54,7 +57,7 @@ async def test_readiness_waits_for_the_first_synchronization_and_survives_an_out
     await bridge.wait_ready()
     assert len(json.loads((await remote.get("/services/orders"))[1])["instances"]) == 1
 
-    remote.kill()
+    await remote.end()
     await bridge.wait_for_metric("rollbook_bridge_connected", 0, link="remote")
     assert [(await bridge.get(path))[0] for path in ("/healthz", "/readyz")] == [200, 200]
     await bridge.end()
@@ -64,9 +67,8 @@ async def test_readiness_waits_for_the_first_synchronization_and_survives_an_out
 async def test_the_origin_of_an_imported_instance_is_shown(sides):
     await register(sides, sides.remote, "billing")
     bridge = await sides.bridge()
-    explained, diagnosed = await asyncio.gather(
-        run_cli(sides.local.url, "explain", "billing"), run_cli(bridge.url, "doctor")
-    )
+    explained = await run_cli(sides.local.url, "explain", "billing")
+    diagnosed = await run_cli(bridge.url, "doctor")
     assert "it was imported from west" in explained[1]
     assert diagnosed[0] == 0
     assert "bridge between east and west is ready; imported 1 instance" in diagnosed[1]
@@ -81,9 +83,7 @@ async def test_a_dry_run_lists_both_directions_and_writes_nothing(sides):
     local = await register(sides, sides.local, "orders")
     remote = await register(sides, sides.remote, "billing", group="finance")
     await remote.publish_config("app.yaml", "a: 1")
-    status, output, errors = await run_to_completion(
-        *COMMAND, *sides.flags, "--configs=public=import", "--dry-run"
-    )
+    status, output, errors = await sides.dry_run("--configs=public=import")
     assert status == 0, errors
     rows = [line.split() for line in output.splitlines()]
     assert rows[0] == ["KIND", "DIRECTION", "NAME", "ACTION", "DETAIL"]
@@ -102,7 +102,7 @@ async def test_a_dry_run_lists_both_directions_and_writes_nothing(sides):
 async def test_a_dry_run_fails_if_a_side_is_unreachable(local_only, flag):
     if flag == "--registry":
         await local_only.local.end()
-    status, output, errors = await run_to_completion(*COMMAND, *local_only.flags, "--dry-run")
+    status, output, errors = await local_only.dry_run()
     assert (status, output) == (1, "")
     assert f"Error: cannot connect to {flag} 127.0.0.1:" in errors
 
@@ -130,7 +130,7 @@ async def test_a_remote_that_is_the_same_registry_is_rejected(local_only, monkey
     )
     monkeypatch.setattr("tests.support.nacos.bridged_registries.COMMAND", (sys.executable, "-c", script))
     remote = f"--remote=localhost:{local_only.local.http_port}"
-    bridge = await local_only.bridge(remote, "--configs=public=import", ready=False)
+    bridge = await local_only.bridge_process(remote, "--configs=public=import", ready=False)
     assert "the same one as --registry" in (await bridge.wait_for_log_event("cannot_start"))["detail"]
     assert await bridge.process.wait() == 2
 
@@ -140,10 +140,10 @@ async def test_an_http_port_of_another_registry_is_never_written_to(sides):
         nacos.publish(ConfigKey("public", "DEFAULT_GROUP", "app.yaml"), "a")
         flags = f"--remote={nacos.address}", f"--registry-http-port={sides.remote.http_port}"
         flags += ("--configs=public=import",)
-        status, _, errors = await run_to_completion(*COMMAND, *sides.flags, *flags, "--dry-run")
+        status, _, errors = await sides.dry_run(*flags)
         assert (status, "belong to different registries; set --registry-http-port" in errors) == (2, True)
         nacos_port = f"--registry-http-port={nacos.address.rpartition(':')[2]}"
-        *_, errors = await run_to_completion(*COMMAND, *sides.flags, *flags, nacos_port, "--dry-run")
+        *_, errors = await sides.dry_run(*flags, nacos_port)
         assert "set --registry-http-port" in errors
         bridge = await sides.bridge(*flags, ready=False)
         assert "belong to different registries" in str(await bridge.wait_for_log_event("link_down"))

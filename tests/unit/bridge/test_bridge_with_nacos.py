@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
-from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
 from tests.support.timeouts import TIMEOUT
 
 from rollbook import Entry, ServiceKey
@@ -18,8 +17,8 @@ ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 
 
 @pytest.fixture
-async def sides(tmp_path):
-    async with Sides(tmp_path, with_remote=False) as started:
+async def sides(make_sides):
+    async with make_sides(with_remote=False) as started:
         yield started
 
 
@@ -82,7 +81,7 @@ async def test_dry_run_and_real_run_respect_direction_patterns_and_namespaces(si
     await nacos.register(stock, [host(5)])
     await wait_listed(nacos, orders, {3: "", 4: ""})
     flags = (*flags, "--services=ord*")
-    status, output, errors = await run_to_completion(*COMMAND, *sides.flags, *flags, "--dry-run")
+    status, output, errors = await sides.dry_run(*flags)
     assert status == 0, errors
     assert [port for port in range(1, 6) if f"{IP}:{port}" in output] == [1, 3, 4]
     assert "invalid cluster" in output
@@ -101,6 +100,6 @@ async def test_dry_run_and_real_run_respect_direction_patterns_and_namespaces(si
 async def test_a_dry_run_names_the_remote_instances_that_are_never_imported(sides, nacos, flags):
     await nacos.register(nacos.service(), [host(0), host(1, enabled=False), host(2)])
     await wait_listed(nacos, nacos.service(), {0: "", 2: ""})
-    status, output, errors = await run_to_completion(*COMMAND, *sides.flags, *flags, "--dry-run")
+    status, output, errors = await sides.dry_run(*flags)
     assert status == 0, errors
     assert all(text in output for text in ("it has no port", "it is offline", "1 to copy, 2 to skip"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import re
 import shlex
 
@@ -11,6 +12,9 @@ import structlog.testing
 import yaml
 from tests.support.nacos.fake_server import FakeNacos
 from tests.support.nacos.migration_cli import Cli
+from tests.support.registry.logins import CHEAP
+
+from rollbook_registry.auth.password_verification import PasswordHasher
 
 pytestmark = pytest.mark.slow
 
@@ -26,6 +30,7 @@ async def cli(start, tmp_path):
     users = {"auth": "users", "nacos_admin_password_file": tmp_path / "password", "service_roles": True}
     with structlog.testing.capture_logs():
         registry = await start(data_dir=tmp_path / "data", host="127.0.0.1", **users)
+        registry.server.logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
         cli = Cli(registry, f"--token-file={tmp_path / 'login'}")
         await succeed(cli, "user set alice --password-file -", input=PASSWORD)
         yield cli

@@ -7,7 +7,6 @@ import json
 
 import aiohttp
 import pytest
-from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fake_routes import ROUTES
 from tests.support.nacos.fake_server import FakeNacos
 from tests.support.nacos.migration_cli import Cli
@@ -39,12 +38,12 @@ async def read_details(cli, fake, section="findings"):
     return [each["detail"] for each in report[section]]
 
 
-async def test_gray_releases_of_an_imported_configuration_can_be_recreated(nacos, tmp_path):
+async def test_gray_releases_of_an_imported_configuration_can_be_recreated(nacos, make_sides):
     key, mapping = nacos.config(KEY.data_id, KEY.group), f"--namespaces=public={nacos.namespace}"
     await nacos.publish(key, "a: 1", type="yaml", desc="订单", config_tags="x,y", appName="orders")
     await nacos.publish(key, "a: 订单", betaIps="127.0.0.9,127.0.0.8")
     await nacos.publish(key, "a: 蓝", tag="blue")
-    async with Sides(tmp_path, with_remote=False) as sides:
+    async with make_sides(with_remote=False) as sides:
         await sides.bridge(f"--remote={nacos.address}", mapping, "--configs=public=import")
         cli = Cli(sides.local)
         missing = {
@@ -123,10 +122,10 @@ async def test_namespaces_that_nobody_created_are_compared(cli, fake):
         assert "Services without instances in namespaces that" in (await cli.status(*fake.remote)).stdout
 
 
-async def test_the_bridge_and_the_check_agree_on_a_namespace_that_nobody_created(nacos, tmp_path):
+async def test_the_bridge_and_the_check_agree_on_a_namespace_that_nobody_created(nacos, make_sides):
     nacos.namespace = f"hidden-{nacos.namespace}"
     await nacos.publish(nacos.config(KEY.data_id, KEY.group), "a")
-    async with Sides(tmp_path, with_remote=False) as sides:
+    async with make_sides(with_remote=False) as sides:
         await Cli(sides.local).wait_for(nacos, {("config", NAME, "missing")})
         flags = f"--namespaces={nacos.namespace}", f"--configs={nacos.namespace}=import"
         await sides.bridge(f"--remote={nacos.address}", *flags)

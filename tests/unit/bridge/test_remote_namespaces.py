@@ -5,7 +5,6 @@ from __future__ import annotations
 import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
-from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
 
 from rollbook import Entry
 from rollbook.errors import Problem
@@ -28,17 +27,17 @@ async def check(address, *namespaces, **settings):
 
 
 @pytest.mark.slow
-async def test_nothing_is_exported_until_the_namespace_exists(nacos, tmp_path):
+async def test_nothing_is_exported_until_the_namespace_exists(nacos, make_sides):
     name = f"shop-{nacos.namespace}"
     id_ = await nacos.create_namespace(name)
     service, config = nacos.service()._replace(namespace=name), nacos.config()._replace(namespace=name)
-    async with Sides(tmp_path, with_remote=False) as sides:
+    async with make_sides(with_remote=False) as sides:
         client = await sides.client(sides.local)
         client.put(Entry(service=service.name, ip="127.0.0.9", port=80))
         await client.publish_config(config.data_id, "a: 1")
         flags = (f"--remote={nacos.address}", f"--namespaces=public={name}", "--configs=public=export")
 
-        status, _, errors = await run_to_completion(*COMMAND, *sides.flags, *flags, "--dry-run")
+        status, _, errors = await sides.dry_run(*flags)
         assert status == 2
         assert f"did you mean public={id_}?" in errors
 

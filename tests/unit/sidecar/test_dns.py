@@ -16,13 +16,16 @@ import pytest
 import structlog.testing
 from dns import flags, rcode
 from tests.support.kubernetes.rollbook_processes import until as poll
+from tests.support.nacos.migration_cli import Cli
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
+from tests.support.registry.logins import CHEAP
 from tests.support.registry.servers import starter
 from tests.support.timeouts import TIMEOUT
 
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.dns import server
 from rollbook_sidecar.dns.core.messages import Zone
@@ -36,6 +39,7 @@ class Scene:
     async def running(self, registry, **settings):
         self.registry, self.port = registry, free_port()
         ports = {"lookup_port": 0, "hooks_port": 0, "dns_port": self.port}
+        settings = {"first_lookup_timeout": TIMEOUT} | settings
         self.sidecar = Sidecar(SidecarSettings(registry=(registry.address,), **ports, **settings))
         async with self.sidecar.running():
             yield self
@@ -126,7 +130,7 @@ async def test_responses_follow_eligibility_weights_and_splits(scene):
 @pytest.mark.parametrize(
     ("stable", "canary", "type_", "expected"),
     [
-        ("10.0.0.1", "fd00::2", "A", {"10.0.0.1": 1}),
+        pytest.param("10.0.0.1", "fd00::2", "A", {"10.0.0.1": 1}, marks=pytest.mark.thorough),
         ("10.0.0.1", "fd00::2", "AAAA", {"": 0.8, "fd00::2": 0.2}),
         ("localhost", "10.0.0.2", "A", {"127.0.0.1": 0.8, "10.0.0.2": 0.2}),
     ],
@@ -187,7 +191,7 @@ async def test_a_sidecar_that_restarts_during_an_outage_serves_its_cache(tmp_pat
     async with starter(tmp_path) as start, Scene().running(await start(), cache_dir=tmp_path) as scene:
         await (await open_provider(scene.registry))(an_entry(service="Orders"))
         await poll(lambda: scene.resolve("orders"), bool, "the address")
-    async with scene.running(scene.registry, cache_dir=tmp_path):
+    async with scene.running(scene.registry, cache_dir=tmp_path, first_lookup_timeout=1.0):
         assert await scene.resolve("orders") == ["10.0.0.1"]
         assert (await scene.ask("other")).rcode() == rcode.SERVFAIL
 
@@ -197,22 +201,17 @@ async def test_responses_follow_the_roles_of_the_sidecar(tmp_path):
     root = "root:a-long-password"
     async with starter(tmp_path) as start:
         registry = await start(auth="users", service_roles=True)
+        registry.core.complete_initial_sync()
+        registry.server.logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
         for name in ("root", "ann"):
             users = registry.server.logins.users
             await users.create_user(name, "a-long-password", by=UNRESTRICTED_CLIENT, admin=name == "root")
         (tmp_path / "root").write_text(root)
-        command = [
-            sys.executable,
-            "-m",
-            "rollbook_cli",
-            "--at",
-            registry.url,
-            "--token-file",
-            tmp_path / "root",
-        ]
+        cli = Cli(registry, f"--token-file={tmp_path / 'root'}")
 
         async def run(text):
-            await asyncio.to_thread(subprocess.run, [*command, *text.split()], check=True)
+            result = await cli.run(*text.split())
+            assert result.exit_code == 0, result.output
 
         (await registry.client(token=lambda: root)).put(an_entry(), an_entry(service="secret"))
         await run("roles set vm --user ann --read-services public/*/orders")
@@ -223,10 +222,12 @@ async def test_responses_follow_the_roles_of_the_sidecar(tmp_path):
             await poll(lambda: scene.resolve("orders"), lambda seen: not seen, "the revocation")
 
 
-def test_a_damaged_query_is_ignored_or_receives_a_valid_response():
+@pytest.mark.parametrize("count", [600, pytest.param(3000, marks=pytest.mark.thorough)])
+def test_a_damaged_query_is_ignored_or_receives_a_valid_response(count):
     rng, zone = random.Random(1), Zone("rollbook", "public")
-    for _ in range(3000):
-        data = bytearray(dns.message.make_query("_a._tcp.b.rollbook", "SRV", use_edns=0, id=1).to_wire())
+    original = dns.message.make_query("_a._tcp.b.rollbook", "SRV", use_edns=0, id=1).to_wire()
+    for _ in range(count):
+        data = bytearray(original)
         for _ in range(2):
             data[rng.randrange(3, len(data))] = rng.randrange(256)
         data = bytes(data[: rng.randrange(200)])

@@ -236,6 +236,7 @@ async def test_expired_instance_registers_again(start, get, free_port, tmp_path)
     await get(http_port, "/services/orders", both)
 
 
+@pytest.mark.thorough
 async def test_restart_without_a_registry_uses_the_cache_file(start, get, free_port, tmp_path, eventually):
     http_port, session_port, lookup_port = (free_port() for _ in range(3))
     registry = await start(
@@ -266,6 +267,7 @@ async def test_restart_without_a_registry_uses_the_cache_file(start, get, free_p
     assert 3600 <= int(response.headers["Age"]) < 3700
 
 
+@pytest.mark.thorough
 async def test_service_settings_apply_to_the_next_picks(start, get, free_port, tmp_path, eventually):
     http_port, session_port, lookup_port = (free_port() for _ in range(3))
     await start(
@@ -299,6 +301,7 @@ async def test_service_settings_apply_to_the_next_picks(start, get, free_port, t
         await eventually(alike)
 
 
+@pytest.mark.thorough
 async def test_registration_and_lookup_over_tls(start, get, free_port, tmp_path):
     """The sidecar and the CLI both read the CA from the variable that injected sidecars use."""
     authority = Authority(tmp_path)

@@ -8,7 +8,6 @@ import os
 import msgspec
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
-from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.driver import NacosDriver
 from tests.unit.bridge.configs.test_config_sync import (
     SOURCE,
@@ -28,8 +27,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-async def sides(tmp_path):
-    async with Sides(tmp_path, with_remote=False) as started:
+async def sides(make_sides):
+    async with make_sides(with_remote=False) as started:
         yield started
 
 

@@ -1,4 +1,4 @@
-"""Tests configuration synchronization between two registries, using real bridge processes."""
+"""Tests configuration synchronization between two registries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import shutil
 import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
-from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
 from tests.support.nacos.driver import NacosDriver
 from tests.support.nacos.fake_server import FakeNacos
 
@@ -60,8 +59,8 @@ async def wait_for_skipped(bridge, **expected):
 
 
 @pytest.fixture
-async def sides(tmp_path):
-    async with Sides(tmp_path) as started:
+async def sides(make_sides):
+    async with make_sides() as started:
         yield started
 
 
@@ -77,7 +76,7 @@ async def test_imported_copies_are_exact_and_read_only_and_conflicts_are_left_al
     await put(local, "own", "local")
     flags = (*IMPORT, "--namespaces=public=dev")
 
-    _, planned, _ = await run_to_completion(*COMMAND, *sides.flags, *flags, "--dry-run")
+    _, planned, _ = await sides.dry_run(*flags)
     for name, action in {"app": "create", "same": "adopt", "differs": "skip"}.items():
         assert any(f"/{name}" in line and action in line for line in planned.splitlines()), planned
     assert await read(local, "app") is None

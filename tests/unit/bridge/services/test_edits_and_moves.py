@@ -9,7 +9,6 @@ import time
 import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
-from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fake_naming import EDIT_LIFETIME, UNHEALTHY_AFTER
 from tests.support.nacos.migration_cli import Cli
 
@@ -33,9 +32,10 @@ class Scene:
         self.sides, self.east, self.nacos, self.fake = sides, east, nacos, fake
         self.service = nacos.service()
 
-    async def start_bridge(self):
+    async def start_bridge(self, *, as_process=False):
         nacos = self.nacos
-        return await self.sides.bridge(f"--remote={nacos.address}", f"--namespaces=public={nacos.namespace}")
+        start = self.sides.bridge_process if as_process else self.sides.bridge
+        return await start(f"--remote={nacos.address}", f"--namespaces=public={nacos.namespace}")
 
     async def wait_in_nacos(self, *expected):
         """Wait until callers receive these ports, each with its origin and health."""
@@ -79,8 +79,8 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(tmp_path, nacos, fake_nacos, real_nacos_address):
-    async with Sides(tmp_path, with_remote=False) as sides:
+async def scene(make_sides, nacos, fake_nacos, real_nacos_address):
+    async with make_sides(with_remote=False) as sides:
         yield Scene(sides, await sides.client(sides.local), nacos, None if real_nacos_address else fake_nacos)
 
 
@@ -122,7 +122,7 @@ async def test_the_edits_of_copies_expire_after_the_bridge_is_killed(scene):
     await scene.nacos.register(scene.service, [GrpcInstance(ip=IP, port=3), GrpcInstance(ip=IP, port=4)])
     await scene.take_offline(3)
     scene.east.put(entry(1), entry(2), entry(3))
-    bridge = await scene.start_bridge()
+    bridge = await scene.start_bridge(as_process=True)
     await scene.wait_in_nacos((1, "east", True), (2, "east", True), (4, "", True))
     await scene.take_offline(2)
     scene.east.remove(entry(3).ref)

@@ -8,7 +8,6 @@ import json
 
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
-from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.driver import NacosError
 from tests.support.nacos.fake_naming import MAX_MESSAGE_BYTES
 from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
@@ -49,8 +48,8 @@ async def list_skipped(bridge):
 
 
 @pytest.fixture
-async def sides(tmp_path):
-    async with Sides(tmp_path, with_remote=False) as sides:
+async def sides(make_sides):
+    async with make_sides(with_remote=False) as sides:
         yield sides
 
 
@@ -191,6 +190,9 @@ async def test_removals_reach_nacos_while_a_service_waits_for_a_new_connection(s
     east, large = await sides.client(sides.local), {"text": "\x01" * 900}
     east.put(entry(1), entry(2), *(entry(port, "large", metadata=large) for port in range(1, 501)))
     await sides.bridge(f"--remote={fake_nacos.address}", "--direction=export")
+    await wait_for(
+        lambda: [len(fake_nacos.instances(ORDERS._replace(name=n))) for n in ("orders", "large")], [2, 500]
+    )
     fake_nacos._grpc.close()  # existing connections stay open
     east.put(*(entry(port, metadata=large) for port in range(3, 300)))
     await wait_for(lambda: len(east.follow(ORDERS).view.instances), 299)

@@ -1,4 +1,4 @@
-"""Real bridge processes while instances move, permissions are withdrawn, and replicas are cut off."""
+"""Tests the bridge while instances move, permissions are withdrawn, and replicas are cut off."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
-from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.http_client import Nacos
 from tests.support.network.ports import free_port
 
@@ -58,8 +57,8 @@ def make_proxy(address):
 
 
 @pytest.fixture
-async def sides(tmp_path):
-    async with Sides(tmp_path, with_remote=False) as sides:
+async def sides(make_sides):
+    async with make_sides(with_remote=False) as sides:
         yield sides
 
 

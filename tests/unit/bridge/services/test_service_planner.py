@@ -418,7 +418,9 @@ TOPOLOGIES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", TOPOLOGIES)
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize(
+    "seed", [*range(5), *(pytest.param(n, marks=pytest.mark.thorough) for n in range(5, 25))]
+)
 def test_random_changes_converge_without_loops_or_duplicates(topology, seed):
     rng, edges = random.Random(seed), TOPOLOGIES[topology]
     registries = [InstanceListModel() for _ in range(3)]

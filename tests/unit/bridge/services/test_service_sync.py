@@ -1,4 +1,4 @@
-"""Tests service synchronization through real bridge processes, with a second Rollbook or a fake Nacos."""
+"""Tests service synchronization through bridges, with a second Rollbook or a fake Nacos."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import time
 import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
-from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fake_server import FakeNacos
 from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
@@ -72,8 +71,8 @@ def record_disruptions(client):
 
 
 @pytest.fixture
-async def sides(tmp_path):
-    async with Sides(tmp_path) as sides:
+async def sides(make_sides):
+    async with make_sides() as sides:
         yield sides
 
 
@@ -134,7 +133,7 @@ async def test_bridge_handles_rejected_hidden_lost_and_protected_instances(local
     await wait_listed(nacos, {1: "east", 4: "", 5: "", 6: ""})
     await wait_listed(east, {1: True, 2: True, 3: True, 4: True, 5: False}, field="healthy")
     await bridge.wait_for_metric("rollbook_bridge_skipped", 1, reason="hidden")
-    assert await bridge.metric("rollbook_bridge_skipped", reason="rejected", direction="export") == 2
+    await bridge.wait_for_metric("rollbook_bridge_skipped", 2, reason="rejected", direction="export")
     assert await bridge.metric("rollbook_bridge_skipped", reason="rejected", direction="import") == 1
 
     nacos.offline.clear()

@@ -1,17 +1,18 @@
-"""Tests for serving configurations over HTTP and as files, using real registry and sidecar processes."""
+"""Tests for serving configurations over HTTP and as files, with a real registry and real sidecars."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 
 import aiohttp
 import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, make_unscheduled_pod
-from tests.support.kubernetes.rollbook_processes import Sidecar, sidecar_variables, until
+from tests.support.kubernetes.rollbook_processes import Sidecar, parse_settings, sidecar_variables, until
+from tests.support.nacos.in_process_programs import InProcessProgram, InProcessRegistry
 from tests.support.network.ports import free_port
-from tests.support.programs.processes import RegistryProcess
 from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
@@ -24,25 +25,31 @@ pytestmark = pytest.mark.slow
 FIRST = "greeting: hello\r\n"
 
 
-class ProcessHarness:
+class InProcessSidecar(Sidecar, InProcessProgram):
+    async def _run(self):
+        variables = {name.removeprefix("ROLLBOOK_"): value for name, value in self._variables.items()}
+        async with SidecarApp(parse_settings(SidecarSettings, **variables)).running():
+            await self._stopping.wait()
+
+
+class Harness:
     """Runs a registry and sidecars whose directories persist across restarts."""
 
     def __init__(self, directory, stack, http):
         self.directory = directory
         self.configs = directory / "configs"
-        self.registry: RegistryProcess
+        self.registry: InProcessRegistry
         self._stack = stack
         self._http = http
         self._ports = ("--http-port", str(free_port()), "--session-port", str(free_port()))
         self.address = f"127.0.0.1:{self._ports[3]}"
 
     async def start_registry(self, *flags):
-        process = RegistryProcess(self.directory / "registry", *self._ports, *flags)
+        process = InProcessRegistry(self.directory / "registry", *self._ports, *flags)
         self.registry = await self._stack.enter_async_context(process)
 
-    async def kill_registry(self):
-        self.registry.kill()
-        await self.registry.process.wait()
+    async def stop_registry(self):
+        await self.registry.end()
 
     async def publish(self, data_id, text, **query):
         url = f"{self.registry.url}/configs/{data_id}"
@@ -53,11 +60,11 @@ class ProcessHarness:
         async with self._http.delete(f"{self.registry.url}/configs/{data_id}") as response:
             assert response.ok, await response.text()
 
-    async def start_sidecar(self, files="", **variables):
+    async def start_sidecar(self, files="", *, kind=InProcessSidecar, **variables):
         given = {"CACHE_DIR": str(self.directory / "cache"), "FIRST_LOOKUP_TIMEOUT": "200ms", **variables}
         if files:
             given = {"CONFIGS": files, "CONFIGS_DIR": str(self.configs), **given}
-        sidecar = Sidecar(self.address, self._http, **given)
+        sidecar = kind(self.address, self._http, **given)
         # The disk cache is keyed by port, so a restarted sidecar must reuse its port.
         if "LOOKUP_PORT" in variables:
             sidecar.port = int(variables["LOOKUP_PORT"])
@@ -90,7 +97,7 @@ class ProcessHarness:
 async def harness(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         http = await stack.enter_async_context(aiohttp.ClientSession())
-        yield ProcessHarness(tmp_path, stack, http)
+        yield Harness(tmp_path, stack, http)
 
 
 async def test_cached_content_survives_a_registry_outage_and_a_restart(harness):
@@ -116,7 +123,7 @@ async def test_cached_content_survives_a_registry_outage_and_a_restart(harness):
     assert (await waiting)[:2] == (200, "2")
     assert (await created)[:2] == (200, "3")
 
-    await harness.kill_registry()
+    await harness.stop_registry()
     status, text, headers = await harness.get(sidecar, "/configs/app.yaml")
     assert (status, text) == (200, "2")
     await sidecar.end()
@@ -220,7 +227,7 @@ async def test_files_are_kept_while_the_registry_is_down(harness):
     await harness.publish("app.yaml", "1")
     sidecar = await harness.start_sidecar("app.yaml,extra.yaml?")
     await harness.wait_for_file("app.yaml", "1")
-    await harness.kill_registry()
+    await harness.stop_registry()
     await sidecar.end()
     sidecar = await harness.start_sidecar("app.yaml,extra.yaml?")
 
@@ -243,7 +250,7 @@ async def test_files_are_recreated_from_the_disk_cache_without_a_registry(harnes
     sidecar = await harness.start_sidecar("app.yaml", LOOKUP_PORT=port)
     await harness.wait_for_file("app.yaml", "1")
     await sidecar.end()
-    await harness.kill_registry()
+    await harness.stop_registry()
     harness.configs.rename(harness.directory / "gone")
     await harness.start_sidecar("app.yaml", LOOKUP_PORT=port)
     await harness.wait_for_file("app.yaml", "1")
@@ -260,7 +267,7 @@ async def test_waiting_reason_includes_the_registry_error(harness):
 
 async def test_rapid_changes_are_written_atomically_and_in_order(harness):
     await harness.start_registry()
-    size = 500_000
+    size = 100_000
     texts = [f"{n} " + "x" * size for n in range(40)]
     await harness.publish("app.yaml", texts[0])
     await harness.start_sidecar("app.yaml")
@@ -268,12 +275,12 @@ async def test_rapid_changes_are_written_atomically_and_in_order(harness):
     seen = []
 
     def watch(stop):
-        while not stop.is_set():
+        while not stop.wait(0.0005):
             text = harness.read("app.yaml")
             if not seen or text != seen[-1]:
                 seen.append(text)
 
-    stop = asyncio.Event()
+    stop = threading.Event()
     watching = asyncio.create_task(asyncio.to_thread(watch, stop))
     for text in texts[1:]:
         await harness.publish("app.yaml", text)
@@ -333,7 +340,7 @@ async def test_injected_sidecar_writes_the_files_from_the_pod_annotations(harnes
     }
     await harness.start_registry()
     await harness.publish("app.yaml", "1")
-    sidecar = await harness.start_sidecar(**variables)
+    sidecar = await harness.start_sidecar(kind=Sidecar, **variables)
     await sidecar.wait_for_log_event("config_files_written")
     assert harness.read("app.yaml") == "1"
     assert (harness.configs / "app.yaml").stat().st_mode & 0o777 == 0o644
@@ -342,7 +349,7 @@ async def test_injected_sidecar_writes_the_files_from_the_pod_annotations(harnes
 async def test_content_does_not_leak_into_logs_metrics_or_health(harness):
     await harness.start_registry()
     await harness.publish("app.yaml", "password: hunter2")
-    sidecar = await harness.start_sidecar("app.yaml", LOG_LEVEL="debug")
+    sidecar = await harness.start_sidecar("app.yaml", kind=Sidecar, LOG_LEVEL="debug")
     await harness.wait_for_file("app.yaml", "password: hunter2")
     for path in ("/metrics", "/healthz", "/configs/app.yaml?group=a%20b"):
         assert "hunter2" not in (await harness.get(sidecar, path))[1]

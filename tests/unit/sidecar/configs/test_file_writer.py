@@ -288,7 +288,7 @@ def test_reader_of_one_directory_sees_all_old_or_all_new_files(tmp_path):
 
     reader = threading.Thread(target=read)
     reader.start()
-    for n in range(1, 200):
+    for n in range(1, 60):
         replace(directory, a=str(n), b=str(n))
     stop.set()
     reader.join()

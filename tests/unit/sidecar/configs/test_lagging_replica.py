@@ -92,7 +92,7 @@ async def site(tmp_path, run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cache", ["current", "missing", "older"])
+@pytest.mark.parametrize("cache", ["current", pytest.param("missing", marks=pytest.mark.thorough), "older"])
 @pytest.mark.parametrize(
     ("mount", "old", "new"),
     [("app", "old", "new"), ("app?", "old", None), ("app?", None, "new")],

@@ -28,6 +28,7 @@ while True: signal.pause()
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_the_application_follows_changes_across_restarts(tmp_path):
     http_port, session_port = free_port(), free_port()
     file, pid_file = tmp_path / "configs/app.yaml", tmp_path / "pid"

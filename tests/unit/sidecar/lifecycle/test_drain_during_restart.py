@@ -16,7 +16,10 @@ CALLERS = 5
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("hooks", "disk"), [(("wait",), "kept"), (("self", "wait"), "lost")])
+@pytest.mark.parametrize(
+    ("hooks", "disk"),
+    [pytest.param(("wait",), "kept", marks=pytest.mark.thorough), (("self", "wait"), "lost")],
+)
 async def test_application_stops_after_its_callers_are_notified(run, tmp_path, hooks, disk):
     """Stop the registry, terminate the pod, and restart the registry with or without its data."""
     port = ports.free_port()

@@ -99,7 +99,7 @@ async def test_rejection_during_an_upload(compare):
     await compare(reject, upload, (413, b"too large"), repeat=20)
 
 
-@pytest.mark.parametrize("buffer_limit", [64 * 1024, len(UPLOAD)])
+@pytest.mark.parametrize("buffer_limit", [pytest.param(64 * 1024, marks=pytest.mark.thorough), len(UPLOAD)])
 async def test_upload_continues_after_an_early_success(compare, monkeypatch, buffer_limit):
     """With the larger limit, much of the body is still in the proxy's buffer after its last write."""
 

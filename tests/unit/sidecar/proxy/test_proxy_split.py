@@ -177,6 +177,7 @@ async def test_split_survives_a_restart_during_a_registry_outage(
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_older_sidecar_ignores_the_split(registry, instances, free_port, eventually, tmp_path):
     archive, packages = tmp_path / "old.zip", ("sdk", "common", "sidecar")
     command = ["git", "archive", f"--output={archive}", COMMIT_WITHOUT_SPLITS, *packages]

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from tests.support.sidecar.proxy_peers import GET, OK, Backend, connected, port_of
+from tests.support.timeouts import NEVER
 
 from rollbook.model.proxy_settings import ProxySettings
 
@@ -38,13 +39,15 @@ async def test_proxy_applies_the_configured_timeout_and_attempt_limit(
     proxy, registry, behavior, settings, header, status, attempts
 ):
     registry.proxy = settings
+    # An instance that responds immediately must not time out if the machine stalls.
+    answer_timeout = NEVER if behavior is None else 0.1
     a, b, c, d = backends = [Backend(behavior) for _ in range(4)]
     async with (
         a,
         b,
         c,
         d,
-        proxy(*backends, proxy_answer_timeout=0.1) as caller,
+        proxy(*backends, proxy_answer_timeout=answer_timeout) as caller,
         connected(port_of(caller)) as client,
     ):
         head, _ = await client.ask(GET.replace(b"Host", header + b"Host"))

@@ -28,6 +28,7 @@ def make_sidecar(registry, *flags):
 
 @pytest.mark.slow
 @requires_proc
+@pytest.mark.thorough
 async def test_xds_is_loaded_only_if_enabled_and_needs_less_than_8_mib(registry, free_port, eventually):
     async def measure(port):
         flags = ("--hooks-port", 0, "--subscribe", "orders", "--xds-port", port)
