@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import random
 import re
 import shlex
 
@@ -23,14 +22,15 @@ MISSING = 1, {("permission", "alice", "missing")}
 
 
 @pytest.fixture
-async def cli(start, tmp_path):
+async def cli(start, tmp_path, monkeypatch):
     """A registry that requires logins, and has the administrator ``nacos`` and the user ``alice``."""
     (tmp_path / "password").write_text(PASSWORD)
     (tmp_path / "login").write_text(f"nacos:{PASSWORD}")
+    # Every command logs in, so the first administrator needs a cheap password hash, too.
+    monkeypatch.setitem(PasswordHasher.__init__.__kwdefaults__, "cost", CHEAP)
     users = {"auth": "users", "nacos_admin_password_file": tmp_path / "password", "service_roles": True}
     with structlog.testing.capture_logs():
         registry = await start(data_dir=tmp_path / "data", host="127.0.0.1", **users)
-        registry.server.logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
         cli = Cli(registry, f"--token-file={tmp_path / 'login'}")
         await succeed(cli, "user set alice --password-file -", input=PASSWORD)
         yield cli

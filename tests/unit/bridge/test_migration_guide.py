@@ -12,16 +12,16 @@ import itertools
 import os
 import re
 import shlex
-import sys
 from pathlib import Path
 
 import pytest
 import yaml
 from tests.support.kubernetes.rollbook_processes import until
-from tests.support.nacos.bridged_registries import BridgeProcess, Sides, run_to_completion
+from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
 from tests.support.nacos.driver import NacosDriver
 from tests.support.nacos.fake_server import FakeNacos
 from tests.support.nacos.http_client import Nacos
+from tests.support.nacos.migration_cli import Cli
 from tests.support.nacos.real_server import run_nacos
 from tests.support.network.ports import free_port
 from tests.support.programs.doc_examples import ROOT, blocks, commands
@@ -63,10 +63,11 @@ class Guide:
         if os.environ.get("NACOS_HOME"):  # that server has no users
             text = re.sub(r"--remote-credentials-file \S+", "", text)
         program, *words = shlex.split(text.replace("--registry localhost", " ".join(self.sides.flags[:2])))
-        start = (
-            ["rollbook_cli", "--at", self.sides.local.url] if program == "rollbook" else ["rollbook_bridge"]
-        )
-        status, output, errors = await run_to_completion(sys.executable, "-m", *start, *words)
+        if program == "rollbook":
+            result = await Cli(self.sides.local).run(*words)
+            status, output, errors = result.exit_code, result.stdout, result.stderr
+        else:
+            status, output, errors = await run_to_completion(*COMMAND, *words)
         if target:
             await asyncio.to_thread(Path(target).write_text, output)
         return status, output if status == 0 else output + errors
@@ -86,7 +87,9 @@ class Guide:
         ]
         await self._stack.aclose()
         if bridge["enabled"]:
-            self.bridge = await self._stack.enter_async_context(BridgeProcess(*flags, "--poll-interval=0.2"))
+            self.bridge = await self._stack.enter_async_context(
+                self.sides.bridge_type(*flags, "--poll-interval=0.2")
+            )
             await self.bridge.wait_ready()
 
     async def apply_values(self, stage):
@@ -114,14 +117,14 @@ async def wait_for(look, expected):
 
 @pytest.mark.slow
 async def test_following_the_guide_ends_with_a_nacos_that_can_be_switched_off(
-    unused_nacos, tmp_path, monkeypatch
+    make_sides, unused_nacos, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
     for name in ("nacos-login", "nacos-admin"):
         (tmp_path / name).write_text("nacos:secret\n")
     db_port = free_port()
     async with (
-        Sides(tmp_path, with_remote=False) as sides,  # stage 1
+        make_sides(with_remote=False) as sides,  # stage 1
         contextlib.AsyncExitStack() as bridges,
         await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", db_port),
     ):
