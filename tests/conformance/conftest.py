@@ -33,9 +33,12 @@ from sdks import (
 )
 
 HERE = Path(__file__).parent
+MAIN_KINDS = ("java1", "java", "java3")
+"""One client for each generation of the protocol. These are the clients that Spring and Dubbo use."""
 BUILD_ERRORS = pytest.StashKey[dict[str, Exception]]()
 
 
+@pytest.hookimpl(tryfirst=True)  # The markers must be set before pytest selects tests by them.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run all tests in one event loop, and assign each file's shared-registry tests to a single worker.
 
@@ -47,10 +50,27 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
         if _uses_shared_registry(item):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
+    _mark_other_clients_as_thorough(ours)
     ours.sort(key=_uses_shared_registry)
     slots = [number for number, item in enumerate(items) if item.path.is_relative_to(HERE)]
     for number, item in zip(slots, ours, strict=True):
         items[number] = item
+
+
+def _mark_other_clients_as_thorough(items: list[pytest.Item]) -> None:
+    """If a test has cases for both `MAIN_KINDS` and other clients, leave the others to the nightly run."""
+    kinds = {item: _get_kind(item) for item in items}
+    has_main_case = {item.function for item, kind in kinds.items() if kind in MAIN_KINDS}
+    for item, kind in kinds.items():
+        if kind is not None and kind not in MAIN_KINDS and item.function in has_main_case:
+            item.add_marker(pytest.mark.thorough)
+
+
+def _get_kind(item: pytest.Item) -> str | None:
+    """Return the client that a case is parametrized with, unless the case is already marked as thorough."""
+    if item.get_closest_marker("thorough") or not hasattr(item, "callspec"):
+        return None
+    return next((value for value in item.callspec.params.values() if value in KINDS), None)
 
 
 def _uses_shared_registry(item: pytest.Item) -> bool:
