@@ -9,7 +9,7 @@ from unittest import mock
 from click.testing import CliRunner
 from tests.support.kubernetes.rollbook_processes import parse_settings
 from tests.support.nacos.bridged_registries import COMMAND, BridgeProcess, Sides
-from tests.support.nacos.in_process_programs import InProcessProgram, InProcessRegistry, divert_log
+from tests.support.programs.in_process_programs import InProcessProgram, InProcessRegistry, divert_log
 
 from rollbook_bridge import cli
 from rollbook_bridge.app import BridgeApp

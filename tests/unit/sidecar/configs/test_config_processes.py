@@ -11,8 +11,8 @@ import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, make_unscheduled_pod
 from tests.support.kubernetes.rollbook_processes import Sidecar, parse_settings, sidecar_variables, until
-from tests.support.nacos.in_process_programs import InProcessProgram, InProcessRegistry
 from tests.support.network.ports import free_port
+from tests.support.programs.in_process_programs import InProcessProgram, InProcessRegistry
 from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
