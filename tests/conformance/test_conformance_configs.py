@@ -147,8 +147,8 @@ async def count_config_requests(registry):
     return counts
 
 
-@pytest.mark.parametrize("seconds", [10, pytest.param(60, marks=pytest.mark.thorough)])
-async def test_clients_are_quiet_while_nothing_changes(start_registry, start_proxy, seconds):
+@pytest.mark.thorough
+async def test_clients_are_quiet_while_nothing_changes(start_registry, start_proxy):
     registry, client_pool = await start_registry()
     proxy = await start_proxy(registry)
     clients = await asyncio.gather(
@@ -165,13 +165,13 @@ async def test_clients_are_quiet_while_nothing_changes(start_registry, start_pro
     before = await count_config_requests(registry)
     reads, polls = proxy.config_reads, proxy.config_polls
     assert polls
-    await asyncio.sleep(seconds)
+    await asyncio.sleep(60)
     after = await count_config_requests(registry)
     assert after["ConfigQueryRequest"] == before["ConfigQueryRequest"]
     assert proxy.config_reads == reads
     listens = after["ConfigBatchListenRequest"] - before["ConfigBatchListenRequest"]
     listens += proxy.config_polls - polls
-    assert listens <= sum(LISTENS_PER_MINUTE.values()) * seconds / 60 + len(LISTENS_PER_MINUTE)
+    assert listens <= sum(LISTENS_PER_MINUTE.values()) + len(LISTENS_PER_MINUTE)
 
 
 @pytest.mark.thorough

@@ -19,7 +19,7 @@ from sdks.frameworks import (
     wait_for_providers,
 )
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 
 CANARY = {"dubbo.labels": "track=canary"}
 
@@ -44,8 +44,8 @@ async def wait_for_registrations(registry):
     "discovery",
     [
         pytest.param({}, id="default"),
-        pytest.param(APPLICATION_LEVEL, id="application", marks=pytest.mark.thorough),
-        pytest.param(INTERFACE_LEVEL, id="interface", marks=pytest.mark.thorough),
+        pytest.param(APPLICATION_LEVEL, id="application"),
+        pytest.param(INTERFACE_LEVEL, id="interface"),
     ],
 )
 async def test_provider_that_is_offline_in_all_services_receives_no_calls(
@@ -87,7 +87,6 @@ async def test_provider_that_is_offline_in_all_services_receives_no_calls(
         await wait_for_providers(consumer, "stable", "canary")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("has_warm_up", [True, False])
 async def test_split_warns_exactly_if_warm_up_distorts_the_shares(start_registry, tmp_path, has_warm_up):
     registry, clients = await start_registry()

@@ -95,6 +95,7 @@ async def test_all_clients_receive_a_long_list(client_pool, service):
     await publisher.deregister(service, many[0])
 
 
+@pytest.mark.thorough
 async def test_twelve_clients_of_one_service_discover_each_other(own_clients, service):
     # Half of the clients use gRPC, and the other half use HTTP.
     clients = await asyncio.gather(*(own_clients.start_client(kind) for kind in ("go", "node") * 6))

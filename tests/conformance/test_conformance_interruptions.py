@@ -34,6 +34,7 @@ async def test_instances_of_a_suspended_client_expire_and_return_on_resume(start
     assert {i["port"] for i in await registry.native_instances(service)} == set(all_ports)
 
 
+@pytest.mark.thorough
 async def test_briefly_suspended_clients_keep_their_instances(registry, client_pool, own_clients, service):
     clients = [await own_clients.start_client(kind) for kind in KINDS]
     listener = await client_pool.client("java")

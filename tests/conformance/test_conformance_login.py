@@ -49,7 +49,11 @@ async def test_clients_keep_working_after_their_first_token_expires(secured_regi
     assert sorted(i["port"] for i in await registry.native_instances(later)) == all_ports
 
 
-@pytest.mark.parametrize("login", [{}, {**ADMIN, "password": "wrong"}], ids=["nobody", "wrong"])
+@pytest.mark.parametrize(
+    "login",
+    [pytest.param({}, marks=pytest.mark.thorough), {**ADMIN, "password": "wrong"}],
+    ids=["nobody", "wrong"],
+)
 async def test_client_without_a_valid_password_is_rejected(secured_registry, service, login):
     registry, client_pool = secured_registry
 
@@ -66,6 +70,7 @@ async def test_client_without_a_valid_password_is_rejected(secured_registry, ser
     assert await registry.native_instances(service) == []
 
 
+@pytest.mark.thorough
 async def test_users_receive_only_configurations_that_their_role_allows(secured_registry):
     registry, client_pool = secured_registry
     _, login = await registry.ask("POST", "/nacos/v1/auth/login", **ADMIN)

@@ -14,6 +14,7 @@ from sdks.client_process import BEFORE_FULL_SYNC
 TIMES = ("--beat-interval", "2s", "--unhealthy-after", "8s", "--remove-after", "16s")
 
 
+@pytest.mark.thorough
 async def test_discovery_works_across_replicas_and_survives_a_replica_crash(replicas, service):
     three, client_pool = await replicas(*TIMES)
     clients = {kind: await client_pool.start_client(kind) for kind in KINDS}

@@ -14,7 +14,7 @@ RECOVERY_TIMEOUT = 75.0
 """Seconds to wait for clients to register again. nacos-sdk-python checks only every 30 seconds."""
 
 
-@pytest.mark.parametrize("how", ["SIGTERM", "SIGKILL"])
+@pytest.mark.parametrize("how", [pytest.param("SIGTERM", marks=pytest.mark.thorough), "SIGKILL"])
 async def test_clients_restore_all_instances_after_a_restart(start_registry, service, how):
     registry, client_pool = await start_registry()
     # Start the Python client last, so that its 30-second check falls within the post-restart grace period.

@@ -177,6 +177,7 @@ async def test_clients_on_every_replica_survive_a_store_outage_but_not_a_passwor
             assert all(host["port"] != 101 for seen in client.seen(service) for host in seen.hosts)
 
 
+@pytest.mark.thorough
 async def test_clients_and_sidecars_recover_when_a_mistaken_role_change_is_corrected(
     start_registry, login_flags, service, tmp_path
 ):

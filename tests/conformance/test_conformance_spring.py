@@ -56,6 +56,7 @@ def config_properties(kind, *configs):
     }
 
 
+@pytest.mark.thorough
 async def test_shared_and_extension_configs_of_a_spring_application(own_clients, client_pool, service):
     """Each configuration has its own group and format. The application's configuration takes precedence."""
     editor = await client_pool.client("go")

@@ -40,6 +40,7 @@ async def test_a_client_with_tls_can_register_and_subscribe(start_registry, tmp_
     await subscriber.sees_ports(service)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["go", "java", "java1", "java3"])
 async def test_a_client_that_trusts_another_ca_is_reported(start_registry, tmp_path, service, kind):
     registry, client_pool = await start_registry(authority=Authority(tmp_path))
