@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from functools import partial
 
+import pytest
 from tests.support.timeouts import LONG_TIMEOUT
 
 from sdks import GRPC, KINDS, entry, until
