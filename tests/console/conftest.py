@@ -1,14 +1,40 @@
-"""Registry and browser fixtures for the console tests."""
+"""Registry and browser fixtures for the console tests.
+
+Starting Chromium takes longer than most tests, so the tests share one browser, and therefore one event loop.
+Each page has its own browser context, so no cookies or storage are shared. Declare asynchronous fixtures with
+``loop_scope="session"``.
+"""
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
+import pytest_asyncio
 from playwright.async_api import expect
 from tests.support.console import chromium
-from tests.support.registry.fixtures import *  # noqa: F403
+from tests.support.registry.servers import starter
 from tests.support.timeouts import TIMEOUT
 
 expect.set_options(timeout=TIMEOUT * 1000)
+
+
+def pytest_collection_modifyitems(items):
+    for item in items:
+        if item.path.is_relative_to(Path(__file__).parent) and item.get_closest_marker("asyncio"):
+            item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def start(tmp_path):
+    """A function that starts in-process registries, which are stopped after the test."""
+    async with starter(tmp_path) as start:
+        yield start
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def registry(start):
+    return await start()
 
 
 def with_default_timeout(create):
@@ -22,8 +48,8 @@ def with_default_timeout(create):
     return create_with_timeout
 
 
-@pytest.fixture
-async def browser():
+@pytest_asyncio.fixture(scope="session", loop_scope="session")
+async def shared_browser():
     if chromium.find_chromium() is None:
         pytest.skip("Chromium is not installed; run tests/console/install-chromium.sh")
     async with chromium.browser() as running:
@@ -32,7 +58,15 @@ async def browser():
         yield running
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
+async def browser(shared_browser):
+    """The browser. All pages that the test opens are closed after it."""
+    yield shared_browser
+    for context in shared_browser.contexts:
+        await context.close()
+
+
+@pytest_asyncio.fixture(loop_scope="session")
 async def page(browser):
     """A page that fails the test on any browser error, including a Content-Security-Policy violation."""
     errors = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+import pytest_asyncio
 from playwright.async_api import expect
 from tests.support.console import page_checks, shop_data
 from tests.support.console.chromium import fill_with_samples, register
@@ -19,12 +20,12 @@ LONG_TIMEOUTS = {"unhealthy_after": 300.0, "remove_after": 600.0}
 """These tests send no heartbeats, so the timeouts must outlast them."""
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
 async def registry(start):
     return await start(**LONG_TIMEOUTS)
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
 async def push_only(registry, page):
     """Disable the periodic refresh, so that only a notification from the registry can update the page."""
     await page.add_init_script("window.setInterval = () => 0")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
+import pytest_asyncio
 from playwright.async_api import expect
 from tests.support.console import page_checks, shop_data
 from tests.support.console.chromium import fill_with_samples, register
@@ -12,7 +12,7 @@ DESKTOP = {"width": 1280, "height": 720}
 UUID = "5f1c0a52-7d1e-4c0b-9a57-5c1d3e8f0a11"
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
 async def registry(start):
     return await start(**shop_data.SETTINGS)
 

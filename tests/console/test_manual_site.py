@@ -6,6 +6,7 @@ import re
 from urllib.parse import urlsplit
 
 import pytest
+import pytest_asyncio
 import yaml
 from playwright.async_api import expect
 from tests.support.programs.doc_examples import ROOT
@@ -57,7 +58,7 @@ def built_site():
         pytest.skip("the manual is not built; run `make docs`")
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
 async def search(page):
     """A function that searches the manual and returns the matching sections, as ``PAGE.html#ANCHOR``."""
     await page.context.set_offline(offline=True)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from datetime import datetime, timedelta
 
-import pytest
+import pytest_asyncio
 from playwright.async_api import expect
 from tests.support.console.chromium import register
 from tests.support.console.shop_data import lose_service
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
 async def registry(start):
     return await start(unhealthy_after=300.0, remove_after=600.0)
 

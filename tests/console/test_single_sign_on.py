@@ -12,6 +12,7 @@ from pathlib import Path
 
 import jwt
 import pytest
+import pytest_asyncio
 from playwright.async_api import expect
 from tests.support.console.page_checks import find_faults
 from tests.support.console.single_sign_on import CLIENT_ID, CLIENT_SECRET, Provider, run_ingress
@@ -40,14 +41,14 @@ MAPPING = {
 }
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
 async def provider(tmp_path):
     provider = Provider(tmp_path)
     yield provider
     await provider.stop()
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
 async def new_page(browser):
     """Open pages that share no cookies. A violation of the Content-Security-Policy fails the test."""
     messages = []
@@ -61,7 +62,7 @@ async def new_page(browser):
     assert [text for text in messages if "Content Security Policy" in text] == []
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
 async def registry(tmp_path, provider):
     """A registry process with the local administrator ``nacos``. It starts while the provider is down."""
     (tmp_path / "password").write_text(SECRET)
