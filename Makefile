@@ -43,11 +43,11 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-pythons test-macos test-slow test-console test-cluster test-upgrade test-sdks
 .PHONY: test-guarantees test-thorough test-simulation test-integration test-privileged test-cluster-all
-.PHONY: test-interop test-containers test-all test-faults sdks cluster cluster-down
+.PHONY: test-console-all test-containers-all test-interop test-containers test-all test-faults sdks cluster cluster-down
 .PHONY: lint format hooks bench docs reference translations image images chart wheel release publish requirements clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.demo ## Run a registry, two instances and a caller locally (DEMO_SECONDS=60 stops after a minute)
 	@$(BIN)/python -m demo
@@ -69,6 +69,9 @@ test-slow: $(VENV)/.dev ## Run the tests that `make test` omits because they sta
 	@$(PYTEST) tests/main_job tests/unit -n $(SLOW_WORKERS) --dist worksteal -m "slow and not thorough"
 
 test-console: $(VENV)/.dev docs ## Test the console and the manual in a browser (install one with tests/console/install-chromium.sh)
+	@$(PYTEST) tests/console -n $(QUICK_WORKERS) --dist worksteal -m "not thorough"
+
+test-console-all: $(VENV)/.dev docs ## Run all browser tests, including those that are too slow for every change
 	@$(PYTEST) tests/console -n $(QUICK_WORKERS) --dist worksteal
 
 # The cluster tests mostly wait, so the tests that only render the chart run beside them at a low priority.
@@ -89,6 +92,9 @@ test-interop: $(VENV)/.dev build/coredns/bin/coredns ## Test SQL imports and DNS
 	@$(PYTEST) tests/interop
 
 test-containers: $(VENV)/.dev ## Test the standalone image with Docker Compose and Podman; requires root, Go and micromamba
+	@$(PYTEST) tests/containers -m "not thorough"
+
+test-containers-all: $(VENV)/.dev ## Run all container tests, including those that are too slow for every change
 	@$(PYTEST) tests/containers
 
 test-guarantees: $(VENV)/.dev ## Check the consistency guarantees in short, seeded runs with faults; requires root and Go
@@ -119,8 +125,8 @@ test-cluster-all: $(VENV)/.dev ## Run all cluster tests, including those that ar
 # integration tests also need.
 test-all: ## Run every suite, including simulations and fault injection; takes about three hours on two cores
 	@tests/console/install-chromium.sh
-	@$(MAKE) --no-print-directory --jobs=1 --keep-going test test-slow test-console test-sdks test-thorough \
-	  test-interop test-simulation test-containers test-cluster-all test-integration test-privileged test-faults
+	@$(MAKE) --no-print-directory --jobs=1 --keep-going test test-slow test-console-all test-sdks test-thorough \
+	  test-interop test-simulation test-containers-all test-cluster-all test-integration test-privileged test-faults
 
 test-faults: $(VENV)/.dev ## Inject random faults into three replicas (FAULT_SECONDS=600, ROLLBOOK_REPLICAS_SEED=...)
 	@ROLLBOOK_REPLICAS_SECONDS=$(FAULT_SECONDS) $(PYTEST) tests/replicas -m chance -s

@@ -44,7 +44,7 @@ jobs:
           package-manager-cache: false
       - if: >-
           startsWith(inputs.target, 'test-pythons') || inputs.target == 'test-interop' ||
-          inputs.target == 'test-containers' || contains(inputs.target, 'test-privileged')
+          startsWith(inputs.target, 'test-containers') || contains(inputs.target, 'test-privileged')
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           micromamba-version: 2.9.0-0
@@ -59,7 +59,7 @@ jobs:
       - name: Install systemd-analyze
         if: inputs.target == 'test-slow'
         run: apt-get update && apt-get install --yes --no-install-recommends systemd
-      - if: inputs.target == 'test-console'
+      - if: startsWith(inputs.target, 'test-console')
         run: tests/console/install-chromium.sh
       - run: xargs make <<<"$TARGET"
         shell: bash

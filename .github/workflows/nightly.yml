@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-thorough, test-simulation, test-integration]
+        target: [test-thorough, test-console-all, test-simulation, test-integration]
     uses: ./.github/workflows/container.yml # zizmor: ignore[self-repository]
     with:
       target: ${{ matrix.target }}

@@ -56,6 +56,13 @@ jobs:
       target: test-containers
       privileged: true
 
+  containers-all:
+    if: github.event_name == 'schedule' || inputs.thorough
+    uses: ./.github/workflows/container.yml # zizmor: ignore[self-repository]
+    with:
+      target: test-containers-all
+      privileged: true
+
   privileged:
     if: github.event_name == 'schedule' || inputs.thorough
     uses: ./.github/workflows/container.yml # zizmor: ignore[self-repository]

@@ -78,6 +78,7 @@ async def search(page):
     return find_sections
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("answers", [QUESTIONS, KEYWORDS], ids=["questions", "keywords"])
 async def test_the_search_finds_the_answer_within_two_pages_while_offline(search, answers):
     missed = {}
@@ -88,6 +89,7 @@ async def test_the_search_finds_the_answer_within_two_pages_while_offline(search
     assert missed == {}
 
 
+@pytest.mark.thorough
 async def test_every_search_term_finds_its_section_within_three_hits(search):
     script = (ROOT / "docs/assets/search-terms.js").read_text()
     terms = yaml.safe_load(re.search(r"const TERMS = (\{.*?\});", script, re.DOTALL)[1])

@@ -171,6 +171,7 @@ async def test_an_external_user_is_not_the_local_user_of_the_same_name(registry,
     await expect(local.get_by_text("You are an administrator")).to_be_visible()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["single sign-on", "password"])
 async def test_the_login_command_works_until_the_session_ends(registry, provider, new_page, tmp_path, method):
     page = await new_page()
@@ -204,6 +205,7 @@ async def test_the_login_command_works_until_the_session_ends(registry, provider
     assert "logged out" in output
 
 
+@pytest.mark.thorough
 async def test_logins_survive_an_outage_and_a_key_rotation(registry, provider, new_page):
     page = await new_page()
     await page.goto(f"{registry.url}/console/login")
@@ -264,6 +266,7 @@ async def test_a_login_can_be_finished_only_by_the_browser_that_started_it(regis
     await expect_failure(other, "invalid_grant")
 
 
+@pytest.mark.thorough
 async def test_several_tabs_can_log_in_at_the_same_time(registry, provider, browser):
     await provider.start(registry.url, groups=GROUPS)
     context = await browser.new_context(ignore_https_errors=True)
@@ -281,6 +284,7 @@ async def test_several_tabs_can_log_in_at_the_same_time(registry, provider, brow
         await expect(tab.get_by_role("link", name="sso:root")).to_be_visible()
 
 
+@pytest.mark.thorough
 async def test_errors_from_the_provider_are_explained(registry, provider, new_page, tmp_path):
     await provider.start(registry.url, groups=GROUPS)
     page = await new_page()
@@ -292,6 +296,7 @@ async def test_errors_from_the_provider_are_explained(registry, provider, new_pa
     await expect_failure(page, "--oidc-ca-file")
 
 
+@pytest.mark.thorough
 async def test_rejected_scopes_are_dropped_without_a_redirect_loop(registry, provider, new_page):
     in_token = {"ann": {"groups": ["readers"]}}  # as with a mapper on the client
     for scopes, tokens in (["groups"], in_token), (["email"], {}), (["profile", "email", "groups"], in_token):
@@ -303,6 +308,7 @@ async def test_rejected_scopes_are_dropped_without_a_redirect_loop(registry, pro
     await expect_failure(page, "invalid_scope")
 
 
+@pytest.mark.thorough
 async def test_a_login_needs_no_userinfo_if_the_id_token_has_the_groups(registry, provider, new_page):
     tokens = {"id": {"groups": ["readers"], "upn": "ann@corp"}, "guest": {"groups": ["a\n", "Readers"]}}
     await provider.start(registry.url, groups=GROUPS, rejectsUserinfo=True, alteredTokens=tokens)
@@ -314,6 +320,7 @@ async def test_a_login_needs_no_userinfo_if_the_id_token_has_the_groups(registry
     assert registry.find_log_events("single_sign_on_denied")[0]["groups"] == ["Readers", "a\\n"]
 
 
+@pytest.mark.thorough
 async def test_an_administrator_ends_one_persons_sessions(registry, provider, new_page, tmp_path):
     await provider.start(registry.url, groups=GROUPS)
     name = "Zoë <b>/'$(id)"
@@ -340,6 +347,7 @@ async def test_an_administrator_ends_one_persons_sessions(registry, provider, ne
     await expect(person.locator("h1")).to_have_text("Log in")
 
 
+@pytest.mark.thorough
 async def test_kubernetes_mode_needs_no_password_logins(start, provider, new_page, tmp_path):
     server = ApiServer(Key("k1"))
     async with server.server:
@@ -355,6 +363,7 @@ async def test_kubernetes_mode_needs_no_password_logins(start, provider, new_pag
         assert (await page.goto(f"{registry.url}/console/roles")).status == 200
 
 
+@pytest.mark.thorough
 async def test_login_and_logout_apply_to_both_replicas_behind_an_ingress(provider, new_page, tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         _, etcd_url = await stack.enter_async_context(serve_scripted_etcd())
@@ -377,6 +386,7 @@ async def test_login_and_logout_apply_to_both_replicas_behind_an_ingress(provide
         await page.close()
 
 
+@pytest.mark.thorough
 async def test_the_pages_are_legible_in_both_themes_and_on_a_phone(registry, provider, new_page, tmp_path):
     await provider.start(registry.url, groups=GROUPS)
     denied = await sign_in(await new_page(), registry.url, "guest")

@@ -112,6 +112,7 @@ def test_the_example_serves_a_nacos_client_and_keeps_an_edit_when_it_is_recreate
     assert wait_for_client(project) == ["greeting: edited", True]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("owner", "server_id"), [(0, 65532), (1234, 1234)])
 def test_the_server_gives_up_root_after_it_imports_private_files_into_a_bind_mount(project, owner, server_id):
     data = project.directory / "data"
@@ -130,6 +131,7 @@ def test_the_server_gives_up_root_after_it_imports_private_files_into_a_bind_mou
     assert data.stat().st_uid == owner
 
 
+@pytest.mark.thorough
 def test_any_user_can_import_a_mounted_file_into_a_named_volume(project):
     dump = project.directory / "nacos.sql"
     shutil.copy(EXAMPLE / "sql/nacos.sql", dump)
@@ -147,6 +149,7 @@ def test_any_user_can_write_to_the_data_directory_of_the_image(engine):
     assert engine.run("podman", "run", *options, IMAGE, "--format=%a", "/home/nacos/data").stdout == "1777\n"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "environment",
     [{}, {"NACOS_AUTH_ENABLE": "true", "ROLLBOOK_NACOS_ADMIN_PASSWORD": "nacos"}],
@@ -164,6 +167,7 @@ def test_health_checks_that_were_written_for_nacos_pass(project, environment):
     project.execute("wget", "--quiet", "--spider", "http://localhost:8848/nacos/actuator/health")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "ports",
     [
@@ -179,6 +183,7 @@ def test_the_health_check_of_the_image_follows_the_port_and_ignores_a_proxy(proj
     project.execute("curl", "-fsS", "--noproxy", "*", "http://localhost:18848/nacos/index.html")
 
 
+@pytest.mark.thorough
 def test_a_failed_start_reports_its_reason_and_its_exit_status(project):
     project.define(environment={"MODE": "cluster"})
     assert project.compose("up", "--wait", "--pull=never", check=False).returncode != 0
