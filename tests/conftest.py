@@ -32,9 +32,13 @@ def _forget_logins() -> Generator[None]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Keep a quick run from importing the modules in which every test is slow."""
-    if config.option.markexpr.startswith("not slow") and collection_path.match("test_*.py"):
+    """Keep the quick run and the slow run from importing modules that contain none of their tests."""
+    if not collection_path.match("test_*.py"):
+        return None
+    if config.option.markexpr.startswith("not slow"):
         return "\npytestmark = pytest.mark.slow\n" in collection_path.read_text(encoding="utf-8") or None
+    if config.option.markexpr.startswith("slow"):
+        return "mark.slow" not in collection_path.read_text(encoding="utf-8") or None
     return None
 
 
