@@ -32,7 +32,7 @@ def _forget_logins() -> Generator[None]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Keep the quick run and the slow run from importing modules that contain none of their tests."""
+    """Keep ``make test`` and ``make test-slow`` from importing modules that contain none of their tests."""
     if not collection_path.match("test_*.py"):
         return None
     if config.option.markexpr.startswith("not slow"):

@@ -1,7 +1,7 @@
 """The number of Python function calls that the most frequent operations make.
 
-Call counts do not depend on the machine, and they predict the CPU time of these operations well. Compare them
-with an earlier commit through ``benchmarks.against``. With ``--profile``, the calls are listed by function.
+Call counts do not depend on the machine, and they predict the CPU time of these operations well. To compare
+them with an earlier commit, use ``benchmarks.against``. To list the calls by function, pass ``--profile``.
 
 A call is counted if either the caller or the called function is part of Rollbook, so the internals of a
 library do not affect the result. Calls in the threads that write to disk are included.
@@ -55,7 +55,8 @@ class CallCounter:
         entry = frame if _is_rollbook(frame) else frame.f_back
         if not _is_rollbook(entry):
             return
-        # The clients also use Rollbook's functions. To exclude those calls, find the outside caller.
+        # The benchmark's clients also call Rollbook's functions. To exclude those calls, find the nearest
+        # caller outside Rollbook.
         while entry is not None and _is_rollbook(entry):
             entry = entry.f_back
         if not _get_module_name(entry).startswith((__name__, "tests.")):

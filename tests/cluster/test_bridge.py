@@ -21,7 +21,7 @@ from scenes.volumes import volumes
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 PROMPTLY = 30
-"""Less than a kubelet's periodic sync, so a wait this short shows that the operator caused the update."""
+"""This timeout is below the kubelet's sync interval, so only the operator can cause an update in time."""
 
 PASSWORD = "password-of-the-remote-side"
 BRIDGE = "deployment/rollbook-bridge"

@@ -436,7 +436,7 @@ def test_a_source_change_rebuilds_only_one_layer(testbed, tmp_path):
     (tmp_path / "serve.py").write_text(SERVE)
     before = build_layers()
     (tmp_path / "serve.py").write_text(SERVE + f"# {time.time()}\n")
-    # Creating the virtual environment again would change its layer too, because of the files' timestamps.
+    # If the virtual environment had been rebuilt, its new timestamps would have changed a second layer.
     assert len(build_layers() - before) == 1
 
 

@@ -43,6 +43,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run all tests in one event loop, and assign each file's shared-registry tests to a single worker.
 
     Tests that start their own registry run first, because they take longest and can run on any worker.
+    This hook also marks the cases for clients outside `MAIN_KINDS` as thorough.
     """
     ours = [item for item in items if item.path.is_relative_to(HERE)]
     for item in ours:
@@ -58,7 +59,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def _mark_other_clients_as_thorough(items: list[pytest.Item]) -> None:
-    """If a test has cases for both `MAIN_KINDS` and other clients, leave the others to the nightly run."""
+    """If a test has a case for one of `MAIN_KINDS`, mark its cases for all other clients as thorough."""
     kinds = {item: _get_kind(item) for item in items}
     has_main_case = {item.function for item, kind in kinds.items() if kind in MAIN_KINDS}
     for item, kind in kinds.items():

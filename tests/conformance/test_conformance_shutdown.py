@@ -44,7 +44,7 @@ async def test_instances_of_a_killed_grpc_client_are_removed_immediately(
         await client.kill()
         for listener in listeners:
             await listener.sees_ports(service, 1)
-            # An instance that expired would have become unhealthy first.
+            # If the instance had expired instead, the listener would have seen it become unhealthy first.
             hosts = [host for seen in listener.seen(service) for host in seen.hosts]
             assert all(host["healthy"] for host in hosts if host["port"] == 8080), listener.kind
         assert [i["port"] for i in await registry.native_instances(service)] == [1]
@@ -59,7 +59,7 @@ async def test_instances_are_removed_after_client_shutdown(registry, own_clients
         # HTTP clients do not deregister on shutdown, so their instances expire.
         await registry.wait_for_native_instances(service, lambda seen: seen == [])
     else:
-        # An instance that expired would become unhealthy first.
+        # If the client did not deregister, its instance would become unhealthy before it expired.
         left = await registry.wait_for_native_instances(
             service, lambda seen: not any(i["healthy"] for i in seen)
         )

@@ -38,7 +38,10 @@ async def registry(start):
 
 
 def with_default_timeout(create):
-    """Wrap a function that creates a page or a context, because a browser has no default timeout to set."""
+    """Wrap a function that creates a page or a context, so that each one has ``TIMEOUT`` as its default.
+
+    Playwright cannot set a default timeout for a whole browser.
+    """
 
     async def create_with_timeout(**options):
         created = await create(**options)
@@ -60,7 +63,7 @@ async def shared_browser():
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def browser(shared_browser):
-    """The browser. All pages that the test opens are closed after it."""
+    """The shared browser. Any pages that a test opens are closed when the test ends."""
     yield shared_browser
     for context in shared_browser.contexts:
         await context.close()

@@ -1,7 +1,7 @@
 """No request may stall a registry at its default limits for over 100 ms, or add over 64 MiB to its memory.
 
-Run with ``-s`` to see the cost of every case. The stall is allowed four times its budget, because a single
-measurement of CPU time can vary that much.
+Run with ``-s`` to see the cost of every case. A case fails only if its stall exceeds four times the budget,
+because a single measurement of CPU time can vary that much.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ LONG_TIMEOUT = round(300 * FACTOR)
 """The seconds to wait for something that can take a minute, such as a rollout on Kubernetes."""
 
 NEVER = 3600.0
-"""A duration for one of Rollbook's own timers, if that timer must not fire during the test."""
+"""The duration to set for a Rollbook timer that must not fire during the test."""
 
 
 async def until(condition, timeout=TIMEOUT):

@@ -18,7 +18,7 @@ CHROMIUM_OPTIONS = (
     "--host-resolver-rules=MAP localhost 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 )
 
-# The headless shell is preferred, because it opens a page with less than half of the CPU time.
+# The headless shell is preferred, because it needs less than half as much CPU time to open a page.
 CHROMIUM_NAMES = (
     "chromium-headless-shell",
     "chromium",

@@ -118,7 +118,7 @@ def parse_settings(kind, *flags, **variables):
 class InProcessComponent:
     """A component that runs in the test's event loop, which saves about a second of CPU time for imports.
 
-    It cannot be killed or suspended, and it has no log of its own. A test that needs that starts a process.
+    It has no log of its own. To read a component's log, or to kill or suspend it, run it as a process.
     """
 
     async def __aenter__(self):
@@ -136,13 +136,13 @@ class InProcessComponent:
         await self.end()
 
     async def end(self):
-        """Shut down as the program does on SIGTERM, and raise the exception if it has failed."""
+        """Shut down as the program does on SIGTERM, and re-raise the exception if the component failed."""
         self._stop()
         await asyncio.wait_for(self._task, TIMEOUT)
 
 
 class InProcessSidecar(SidecarLookups, InProcessComponent):
-    """Takes the same variables as `Sidecar`, and is serving once it has been entered."""
+    """A sidecar that takes the same variables as `Sidecar`. ``async with`` waits until it is serving."""
 
     def __init__(self, registry, http, **variables):
         given = {"REGISTRY": registry, "LOOKUP_PORT": "0", "HOOKS_PORT": "0", **variables}
@@ -164,7 +164,7 @@ class InProcessSidecar(SidecarLookups, InProcessComponent):
 
 
 class InProcessOperator(InProcessComponent):
-    """An operator that has completed its first reconciliation once it has been entered."""
+    """An in-process operator. ``async with`` waits until it has completed its first reconciliation."""
 
     def __init__(self, *flags):
         self._flags = flags

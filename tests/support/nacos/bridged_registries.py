@@ -118,7 +118,7 @@ class Sides:
         return await self._start_bridge(self.bridge_type(*self.flags, *flags), ready=ready)
 
     async def bridge_process(self, *flags: str, ready: bool = True) -> BridgeProcess:
-        """Like `bridge`, but start a process even if a subclass runs its bridges in the test."""
+        """Like `bridge`, but start a process even if a subclass runs its other bridges in-process."""
         return await self._start_bridge(BridgeProcess(*self.flags, *flags), ready=ready)
 
     async def dry_run(self, *flags: str) -> tuple[int, str, str]:

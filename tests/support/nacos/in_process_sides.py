@@ -35,7 +35,7 @@ class InProcessBridge(BridgeProcess, InProcessProgram):
 
 
 class InProcessSides(Sides):
-    """Like `Sides`, but only `bridge_process` starts a process."""
+    """Like `Sides`, but everything runs in-process unless a test calls `bridge_process`."""
 
     registry_type, bridge_type = InProcessRegistry, InProcessBridge
     times = ("--beat-interval=1s", "--unhealthy-after=60s", "--remove-after=60s")

@@ -8,10 +8,10 @@ GROWTH = 16
 """How much larger the second input of `assert_linear_time` is. Quadratic work would grow 256-fold."""
 
 ATTEMPTS = 3
-"""Noise can spoil one measurement, whereas quadratic work spoils all of them."""
+"""Noise can make one attempt fail, whereas quadratic work makes every attempt fail."""
 
 MIN_MEASUREMENT = 0.005
-"""Seconds below which a measurement is mostly noise, so the action is repeated."""
+"""An action is repeated for at least this many seconds, because a shorter measurement is mostly noise."""
 
 REFERENCE_SECONDS = 0.012
 """The CPU time of `_do_reference_work` on the machine on which the budgets for pauses were chosen."""

@@ -1,4 +1,4 @@
-"""Runs programs in the test's event loop, with the interface of their processes, including the log."""
+"""Runs programs in the test's event loop. Tests control them and read their logs as with a process."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class InProcessProgram(LoggedProcess):
         await self.end()
 
     async def end(self) -> None:
-        """Shut down as the program does on SIGTERM, and raise the exception if it has failed."""
+        """Shut down as the program does on SIGTERM, and re-raise the exception if the program failed."""
         self._stop()
         await asyncio.wait_for(self._task, TIMEOUT)
 

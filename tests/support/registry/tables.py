@@ -1,4 +1,4 @@
-"""Runs all rows of a table against one registry, which takes far longer to start than a row takes to run."""
+"""Runs all rows of a table against one registry, because starting a registry takes far longer than a row."""
 
 from __future__ import annotations
 

@@ -55,7 +55,8 @@ class Pod:
     async def _ping(self, session):
         while not session.ws.closed:
             await session.say(protocol.Ping())
-            # A step ends only after every pod has been heard from. Large fleets ping less often to save CPU.
+            # A rollout step ends only after the registry has received a message from every pod. Large
+            # fleets ping less often to save CPU time.
             await asyncio.sleep(0.1 if len(self.fleet.pods) < 10 else 0.25)
 
     async def _listen(self, session, tag):

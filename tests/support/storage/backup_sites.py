@@ -73,7 +73,10 @@ async def site(request, tmp_path):
 
 
 def alternate_stores(name, cases):
-    """Parametrize a test that uses ``site``, and run each case on one store. The other store is thorough."""
+    """Parametrize a test that uses ``site``, so that its cases alternate between SQLite and etcd.
+
+    Each case also has a variant for the other store, which is marked ``thorough``.
+    """
     stores, parameters = ["sqlite", "etcd"], []
     for label, case in cases.items() if isinstance(cases, dict) else zip(cases, cases, strict=True):
         regular, other = stores

@@ -11,7 +11,7 @@ from tests.support.registry.fixtures import start, tls  # noqa: F401
 
 @pytest.fixture
 def make_sides(request, tmp_path):
-    """Create the sides as real processes for a ``thorough`` test, and in-process for any other test."""
+    """A factory for `Sides`. They run as processes in a ``thorough`` test, and in-process otherwise."""
     return partial(Sides if request.node.get_closest_marker("thorough") else InProcessSides, tmp_path)
 
 

@@ -82,7 +82,8 @@ async def race(request, cli, start, tmp_path):
             await replica.server.record_service.close()
 
 
-# The small tables cover conflicts between replicas on every change, so the large tables do so only nightly.
+# Tests with few cases already cover conflicts between replicas on every change. Tests with many cases
+# therefore use two replicas only in the nightly run.
 replicas_only_in_thorough_runs = pytest.mark.parametrize(
     "race", ["one registry", pytest.param("two replicas", marks=pytest.mark.thorough)], indirect=True
 )

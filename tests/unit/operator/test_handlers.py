@@ -30,7 +30,7 @@ EXTERNAL_PATH = f"{GROUP_PATH}/{EXTERNAL}"
 
 
 class Rig:
-    """Runs operators without periodic lists by default, so that only watches can detect a change."""
+    """Runs operators. By default, they do not list pods periodically, so only a watch can detect a change."""
 
     def __init__(self, kube, server, registry, directory):
         self._kube, self._registry, self._directory = kube, registry, directory

@@ -393,7 +393,7 @@ async def test_watches_retry_auth_errors_with_bounded_backoff(
     kube, kube_server, registry, tmp_path, pod, monkeypatch, eventually, status
 ):
     kube_server.refusal = status
-    # With this first delay, a request is retried only if its backoff is capped at the maximum.
+    # The first delay is endless, so a request is retried only if the backoff is capped at `MAX_DELAY`.
     monkeypatch.setattr(retry, "FIRST_DELAY", NEVER)
     monkeypatch.setattr(retry, "MAX_DELAY", 0.2)
     kube_server.put(pod("goes"))

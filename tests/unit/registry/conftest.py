@@ -36,7 +36,10 @@ def state():
 
 @pytest.fixture
 def endless_long_polls(monkeypatch):
-    """Keep long polls from timing out, so that only an event can end them. The APIs limit the wait time."""
+    """Keep long polls from timing out, so that only an event can end them.
+
+    A test cannot simply request a very long wait, because the APIs limit the wait time.
+    """
     wait_for_event = LongPolls.wait_for_event
 
     async def wait_without_timeout(self, request, changed, timeout):

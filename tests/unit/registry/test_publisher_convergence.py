@@ -200,7 +200,7 @@ async def test_a_drain_takes_effect_before_the_publisher_has_registered_again(re
 
 @pytest.mark.parametrize("replica", [0, 1])
 async def test_the_wait_for_proxies_fits_into_a_short_barrier(three, replica, monkeypatch):
-    # The barrier leaves one second for the proxies, and reserves the rest of its time for the response.
+    # The barrier leaves one second for the proxies and reserves the rest of its time for the response.
     monkeypatch.setattr(subscriptions, "PROXY_DELAY", NEVER)
     monkeypatch.setattr(message_handlers, "BARRIER_RESPONSE_TIME", MAX_BARRIER_TIMEOUT - 1)
     operator, client = await three[replica].client(kind="operator"), await three[0].client()

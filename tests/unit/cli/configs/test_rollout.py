@@ -420,7 +420,8 @@ async def test_the_health_of_a_client_that_ignores_invalid_content_is_not_eviden
 
 @pytest.mark.parametrize("is_older", [True, False])
 async def test_a_rollout_parses_the_content_on_behalf_of_an_older_sdk(fleet, monkeypatch, is_older):
-    # A step ends only after each client has been heard from, and an idle SDK client sends nothing but pings.
+    # A step ends only after the registry has received a message from each client, and an idle SDK client
+    # sends nothing but pings.
     monkeypatch.setattr(timeouts, "PING_IDLE_SECONDS", 0.2)
     client = Client(fleet.registry.address)
     if is_older:

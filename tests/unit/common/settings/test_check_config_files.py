@@ -248,7 +248,7 @@ def test_an_invalid_file_is_reported_with_its_flag_and_without_its_content(case,
 
 
 def is_sampled(case):
-    """Return whether a case is in the quick sample: one valid and one invalid file of the webhook."""
+    """Return whether a case runs on every change. Only the case for the webhook's CA file does."""
     return (case.program, case.flag) == ("webhook", "--sidecar-registry-ca")
 
 

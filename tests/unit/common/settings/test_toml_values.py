@@ -28,7 +28,7 @@ def run(tmp_path):
 
     @functools.cache
     def prepare(program):
-        """Return the command and its required settings. Both take longer to build than a run takes."""
+        """Return the command and its required settings. They are cached because they are slow to build."""
         command = settings_command("program", program, summary="", version="0")(seen.append)
         return command, [item for item in list_settings(program) if item.default is ...]
 

@@ -495,7 +495,10 @@ async def test_deleting_an_external_instance_keeps_the_shared_subscription(scene
 
 @pytest.fixture
 def endless_proxy_delay(monkeypatch):
-    """A barrier's timeout caps the proxy delay, so this also allows barriers that never time out."""
+    """Make the proxy delay endless.
+
+    A barrier's timeout caps that delay, so the fixture also raises the maximum timeout of a barrier.
+    """
     monkeypatch.setattr(subscriptions, "PROXY_DELAY", NEVER)
     monkeypatch.setattr(message_handlers, "MAX_BARRIER_TIMEOUT", NEVER)
 

@@ -28,7 +28,7 @@ NACOS = "/nacos/v1/cs/configs?exportV2=true"
 CONSOLE = "/console/configs/export?namespace=public"
 COUNT = 16
 CONTENT = base64.b64encode(random.Random(0).randbytes(120_000))
-"""Together, the configurations are larger than all buffers of a download, even when they are compressed."""
+"""Even when compressed, the configurations together are too large to fit into a download's buffers."""
 BUFFER_BYTES = 65_536
 
 

@@ -108,7 +108,8 @@ async def test_new_clients_are_rejected_and_exited_clients_are_removed_during_th
     assert (view["ready"], view["why"]) == (False, "leaving")
     await until(lambda: staying.replication.describe_cluster().members[0].why == "leaving", TIMEOUT)
     assert check_replicas(staying.replication.describe_cluster().members)[0] == "warning"
-    # After a stall, which a busy machine can cause, the registry would keep a closed client's instance.
+    # A registry that has recently stalled keeps the instances of closed connections. A busy machine can
+    # cause such a stall, so disable that check.
     leaving.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
     await clients[-1].close()
     await until(lambda: staying.ports() == list(range(1, CLIENTS)))

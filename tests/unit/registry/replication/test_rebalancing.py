@@ -215,7 +215,8 @@ async def test_a_relayed_nacos_client_keeps_its_instance(three, stack, allow_mov
     assert connection.peer.pod is not None
     await until(lambda: all(replica.catalog.get_lease(connection.lease_id) for replica in three), TIMEOUT)
     assert faults == []
-    # After a stall, which a busy machine can cause, the registry would keep a closed client's instance.
+    # A registry that has recently stalled keeps the instances of closed connections. A busy machine can
+    # cause such a stall, so disable that check.
     three[1].server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
     await new.close()
     await until(lambda: not any(replica.ports() for replica in three))

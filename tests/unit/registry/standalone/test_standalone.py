@@ -86,7 +86,7 @@ class Container:
 
 
 class ProcessContainer(Container):
-    """Runs the command as a process, which costs a second of CPU time, and more for each imported source."""
+    """Runs the command as a process, which costs a second of CPU time, plus more for each import source."""
 
     process = None
 
@@ -190,7 +190,7 @@ class InProcessContainer(Container):
 
 
 async def run_importer(*argv, env, **_):
-    """Run the CLI in a thread, and return an object that stands for its finished process."""
+    """Run the CLI in a thread, and return an object that stands in for a finished process."""
     assert argv[:3] == (sys.executable, "-m", "rollbook_cli")
     with mock.patch.dict(os.environ, env, clear=True):
         result = await asyncio.to_thread(CliRunner().invoke, rollbook, argv[3:], catch_exceptions=False)

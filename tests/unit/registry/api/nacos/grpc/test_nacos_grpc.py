@@ -908,7 +908,8 @@ async def test_closed_connections_leak_nothing(start):
         unhealthy_after=NEVER,
         remove_after=NEVER,
     )
-    # After a stall, which a busy machine can cause, the registry would keep a closed client's instance.
+    # A registry that has recently stalled keeps the instances of closed connections. A busy machine can
+    # cause such a stall, so disable that check.
     registry.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
     for _ in range(20):
         async with connected(registry.server.grpc_port) as raw:
