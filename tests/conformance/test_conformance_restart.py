@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from rollbook import Client, Entry
 from sdks import KINDS, entry, until
-
-RECOVERY_TIMEOUT = 75.0
-"""Seconds to wait for clients to register again. nacos-sdk-python checks only every 30 seconds."""
 
 
 @pytest.mark.parametrize("how", [pytest.param("SIGTERM", marks=pytest.mark.thorough), "SIGKILL"])
@@ -50,7 +47,7 @@ async def test_clients_restore_all_instances_after_a_restart(start_registry, ser
         await registry.wait_for_native_instances(
             service,
             lambda seen: sorted(i["port"] for i in seen if i["healthy"]) == all_ports,
-            RECOVERY_TIMEOUT,
+            LONG_TIMEOUT,
         )
         # They remain registered even after the state restored from before the restart has expired.
         await until(lambda: registry.read_gauge("rollbook_settled"), bool)
@@ -58,13 +55,13 @@ async def test_clients_restore_all_instances_after_a_restart(start_registry, ser
         seen = await registry.wait_for_native_instances(
             service,
             lambda seen: sorted(i["port"] for i in seen if i["healthy"]) == all_ports,
-            RECOVERY_TIMEOUT,
+            LONG_TIMEOUT,
         )
         assert {i["port"]: i["metadata"].get("by") for i in seen if i["port"] < 100} == {
             port: kind for kind, port in ports.items()
         }
         await registry.wait_for_native_instances(
-            f"{service}-b", lambda seen: sorted(i["port"] for i in seen) == [201, 202], RECOVERY_TIMEOUT
+            f"{service}-b", lambda seen: sorted(i["port"] for i in seen) == [201, 202], LONG_TIMEOUT
         )
         watching.cancel()
         for instances in lists:

@@ -85,6 +85,11 @@ def test_every_image_is_scanned_for_vulnerabilities():
     assert job["strategy"]["matrix"]["component"] == COMPONENTS
 
 
+def test_every_accepted_vulnerability_has_a_reason():
+    for accepted in yaml.safe_load((ROOT / ".github/grype.yaml").read_text())["ignore"]:
+        assert {"vulnerability", "reason"} <= accepted.keys()
+
+
 def test_a_release_scans_every_platform_of_every_image_before_it_publishes_them():
     steps = JOBS["release"]["publish"]["steps"]
     commands = [step.get("run", "") for step in steps]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 from tests.support.network import loopback
-from tests.support.timeouts import TIMEOUT
+from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 if TYPE_CHECKING:
     from tests.support.network.certificates import Authority
@@ -74,7 +74,7 @@ class LoggedProcess:
         """Return the log entries with this event name."""
         return [entry for entry in self.log if entry.get("event") == event]
 
-    async def wait_for_log_event(self, event: str, seconds: float = TIMEOUT) -> dict:
+    async def wait_for_log_event(self, event: str, seconds: float = LONG_TIMEOUT) -> dict:
         """Wait for a log entry with this event name, and return it."""
         async with asyncio.timeout(seconds):
             while not (found := self.find_log_events(event)):
