@@ -13,7 +13,7 @@ ATTEMPTS = 3
 MIN_MEASUREMENT = 0.005
 """An action is repeated for at least this many seconds, because a shorter measurement is mostly noise."""
 
-REFERENCE_SECONDS = 0.012
+REFERENCE_SECONDS = 0.025
 """The CPU time of `_do_reference_work` on the machine on which the budgets for pauses were chosen."""
 
 

@@ -7,6 +7,7 @@ import base64
 import contextlib
 import itertools
 import json
+import os
 import pkgutil
 import re
 import socket
@@ -227,7 +228,8 @@ def test_a_valid_file_is_accepted_without_side_effects(case, files, tmp_path, mo
 
     for method in ("bind", "connect", "connect_ex"):
         monkeypatch.setattr(socket.socket, method, forbid)
-    if sys.platform == "linux":
+    # Without this function, which macOS and conda-forge's Python lack, credentials need temporary files.
+    if hasattr(os, "memfd_create"):
         monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     before = set(tmp_path.rglob("*"))
     assert check(case, case.valid, files).output == "the settings are valid\n"

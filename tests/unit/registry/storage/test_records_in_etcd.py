@@ -81,7 +81,7 @@ async def test_record_written_by_one_replica_is_applied_by_all(etcd, replica):
 
 async def test_nacos_update_preserves_a_concurrent_write_by_another_replica(etcd, replica):
     await etcd.serve()
-    registry = await replica("a", etcd_timeout=60.0, etcd_look_interval=5.0)
+    registry = await replica("a", etcd_timeout=60.0, store_timeout=60.0, etcd_look_interval=5.0)
     assert (await registry.request("PUT", "/services/orders/settings", json={}))[0] == 200
     etcd.watches_stalled = True
     settings = ServiceSettings(balancing=Balancing(strategy="random"))
