@@ -33,7 +33,7 @@ pytestmark = pytest.mark.thorough
 IMAGE = "rollbook-testbed/probe:dev"
 DOCKERFILE = """
 FROM python:3-slim AS tools
-RUN python -m venv /opt/probe
+RUN python -m venv --without-pip /opt/probe
 FROM python:3-slim AS probe
 COPY --from=tools /opt/probe /opt/probe
 COPY serve.py /
