@@ -28,6 +28,15 @@ def release_stopped_servers():
     web_app._cached_build_middleware.cache_clear()
 
 
+def ignore_stalls(registry):
+    """Make a registry remove the instances of closed gRPC connections even if it has recently stalled.
+
+    After a stall, a registry normally keeps those instances for a while. A busy machine can cause a stall at
+    any time, which would delay the removal that a test waits for.
+    """
+    registry.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
+
+
 def make_api_context(registry):
     """Return the API context for a registry core that has `RegistrySettings` but no server."""
     settings = registry.settings

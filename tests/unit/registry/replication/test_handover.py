@@ -10,6 +10,7 @@ from tests.support.nacos.grpc_client import RawGrpcClient, connected
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import ignore_stalls
 from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook.client import Client
@@ -108,9 +109,7 @@ async def test_new_clients_are_rejected_and_exited_clients_are_removed_during_th
     assert (view["ready"], view["why"]) == (False, "leaving")
     await until(lambda: staying.replication.describe_cluster().members[0].why == "leaving", TIMEOUT)
     assert check_replicas(staying.replication.describe_cluster().members)[0] == "warning"
-    # A registry that has recently stalled keeps the instances of closed connections. A busy machine can
-    # cause such a stall, so disable that check.
-    leaving.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
+    ignore_stalls(leaving)
     await clients[-1].close()
     await until(lambda: staying.ports() == list(range(1, CLIENTS)))
     assert not stopping.done()

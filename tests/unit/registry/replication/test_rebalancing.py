@@ -13,6 +13,7 @@ from tests.support.nacos.grpc_client import connected, ports
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry, key_of
 from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import ignore_stalls
 from tests.support.storage.fake_etcd import ScriptedEtcd
 from tests.support.timeouts import NEVER, TIMEOUT, until
 
@@ -215,9 +216,7 @@ async def test_a_relayed_nacos_client_keeps_its_instance(three, stack, allow_mov
     assert connection.peer.pod is not None
     await until(lambda: all(replica.catalog.get_lease(connection.lease_id) for replica in three), TIMEOUT)
     assert faults == []
-    # A registry that has recently stalled keeps the instances of closed connections. A busy machine can
-    # cause such a stall, so disable that check.
-    three[1].server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
+    ignore_stalls(three[1])
     await new.close()
     await until(lambda: not any(replica.ports() for replica in three))
 

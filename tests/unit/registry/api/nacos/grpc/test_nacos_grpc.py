@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from tests.support.nacos.grpc_client import RawGrpcClient, connected, encode_nacos_message, ports
 from tests.support.nacos.http_client import AccessCountingDict
 from tests.support.registry.catalog import ORDERS
+from tests.support.registry.servers import ignore_stalls
 from tests.support.registry.tables import for_each
 from tests.support.timeouts import NEVER, TIMEOUT, until
 
@@ -908,9 +909,7 @@ async def test_closed_connections_leak_nothing(start):
         unhealthy_after=NEVER,
         remove_after=NEVER,
     )
-    # A registry that has recently stalled keeps the instances of closed connections. A busy machine can
-    # cause such a stall, so disable that check.
-    registry.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
+    ignore_stalls(registry)
     for _ in range(20):
         async with connected(registry.server.grpc_port) as raw:
             await raw.register(1)
