@@ -14,7 +14,7 @@ MIN_MEASUREMENT = 0.005
 """An action is repeated for at least this many seconds, because a shorter measurement is mostly noise."""
 
 REFERENCE_SECONDS = 0.025
-"""The CPU time of `_do_reference_work` on the machine on which the budgets for pauses were chosen."""
+"""The CPU time that `_do_reference_work` takes on the reference machine."""
 
 
 def _measure(action):

@@ -1,4 +1,4 @@
-"""Runs all rows of a table against one registry, because starting a registry takes far longer than a row."""
+"""Runs all cases of a test against one registry, which avoids starting a registry for each case."""
 
 from __future__ import annotations
 

@@ -82,8 +82,8 @@ async def race(request, cli, start, tmp_path):
             await replica.server.record_service.close()
 
 
-# Tests with few cases already cover conflicts between replicas on every change. Tests with many cases
-# therefore use two replicas only in the nightly run.
+# The large tables use two replicas only in the nightly run, because the smaller tests in this module already
+# cover conflicts between replicas.
 replicas_only_in_thorough_runs = pytest.mark.parametrize(
     "race", ["one registry", pytest.param("two replicas", marks=pytest.mark.thorough)], indirect=True
 )

@@ -134,7 +134,7 @@ RUNNABLE_PAGES = [page for page in PAGES if any(runnable_steps(page)) and page !
 
 
 def is_introduction(page):
-    """Return whether new users start with this page. The examples of all other pages run nightly."""
+    """Return whether this is the README or a getting started page. Other pages are tested only nightly."""
     return page == "README.md" or page.startswith("docs/getting-started/")
 
 
