@@ -16,7 +16,6 @@ from rollbook_registry.api.http.serving.long_polls import LongPolls
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.api.nacos.client_problems import find_client_problems
 from rollbook_registry.api.sessions.connections import SessionServer
-from rollbook_registry.api.usage import ServiceUsage
 from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.auth.logins import LoginService
@@ -35,6 +34,7 @@ from rollbook_registry.discovery.record_sync import RecordSync
 from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.discovery.snapshots.last_ref_time_file import ReservedTimeRange
+from rollbook_registry.incidents.usage import ServiceUsage
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.hybrid_clock import HybridClock

@@ -31,9 +31,9 @@ from rollbook_registry.api.http.services.quota_check import QuotaCheckApi
 from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY
 from rollbook_registry.api.http.serving.service_access import protect_routes
 from rollbook_registry.api.http.timeline import TimelineApi
-from rollbook_registry.api.timeline import TimelineReader
 from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.lazy_loading import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
+from rollbook_registry.incidents.timeline import TimelineReader
 
 if TYPE_CHECKING:
     from aiohttp import web

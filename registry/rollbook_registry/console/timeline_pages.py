@@ -12,7 +12,6 @@ from rollbook.phrases import Phrase
 from rollbook_common.api.timeline import Timeline
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.timeline import parse_time
-from rollbook_registry.api.timeline import TimelineFilter
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
@@ -31,6 +30,7 @@ from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.forms import read_form
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
+from rollbook_registry.incidents.timeline import TimelineFilter
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -12,13 +12,13 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.http.declarations.route_types import Route
     from rollbook_registry.api.http.serving.long_polls import LongPolls
-    from rollbook_registry.api.timeline import TimelineReader
-    from rollbook_registry.api.usage import ServiceUsage
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.role_management import RoleService
     from rollbook_registry.auth.session_management import SessionService
     from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.incidents.timeline import TimelineReader
+    from rollbook_registry.incidents.usage import ServiceUsage
     from rollbook_registry.replication.client_reports import ClientReport
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.storage.core.interface import RecordStore

@@ -31,7 +31,6 @@ from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.http.configs.clients import collect_deliveries
 from rollbook_registry.api.http.services.diagnostics import collect_rejections
 from rollbook_registry.api.http.serving.service_access import prepare_filter
-from rollbook_registry.api.timeline import TimelineFilter
 from rollbook_registry.auth.audit import can_see_authors
 from rollbook_registry.configs.content_search import ContentSearch
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
@@ -56,6 +55,7 @@ from rollbook_registry.console.views.service_list import (
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS, combine_reports
 from rollbook_registry.console.views.topology import build_topology
+from rollbook_registry.incidents.timeline import TimelineFilter
 from rollbook_registry.naming.reports.dubbo_splits import check_dubbo_split
 from rollbook_registry.naming.reports.memberships import list_instance_memberships
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, UsageQuestion, collect_reports

@@ -17,8 +17,8 @@ from tests.support.timeouts import until
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.api.timeline import TimelineEntry
-from rollbook_registry.api import timeline
 from rollbook_registry.console.framework.rendering import choose_namespace_color
+from rollbook_registry.incidents import timeline
 from rollbook_registry.replication.client_reports import UsageQuestion
 
 pytestmark = pytest.mark.slow

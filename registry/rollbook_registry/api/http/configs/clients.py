@@ -44,11 +44,11 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
-    from rollbook_registry.api.usage import ServiceUsage
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener_reports import ConfigClientState, ListeningReport
     from rollbook_registry.configs.core.pod_health import PodHealthReport
     from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.incidents.usage import ServiceUsage
     from rollbook_registry.replication.replicator import Replication
 
 REPLICA_TIMEOUT: Final = 2.0

@@ -41,11 +41,11 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.api.outages import Outage
-    from rollbook_registry.api.usage import ServiceUsage
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.incidents.usage import ServiceUsage
     from rollbook_registry.naming.model.service_filter import ServiceFilter
     from rollbook_registry.naming.reports.event_history import PastEvent
     from rollbook_registry.replication.client_reports import ReachedService

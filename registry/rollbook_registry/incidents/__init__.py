@@ -1,0 +1,1 @@
+"""Connects failures to the changes before them: the timeline, failing services, suspects, and undo."""

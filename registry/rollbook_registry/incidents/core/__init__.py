@@ -1,0 +1,1 @@
+"""The rules for rollouts and suspects, which perform no I/O."""
