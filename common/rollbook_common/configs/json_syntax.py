@@ -20,6 +20,20 @@ if TYPE_CHECKING:
 JSON_TOKEN: Final = re.compile(
     r'("(?:[^"\\]++|\\.)*+"?)(?P<colon>\s*+:)?|[\[\]{}]|(?P<constant>NaN|-?Infinity)'
 )
+_STRING_OR_COMMENT: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?|(?P<comment>//.*|/\*[\s\S]*?(?:\*/|\Z))')
+
+
+def parse_commented_json(text: str) -> None:
+    """Raise `ContentError` for invalid JSON. Like Spring, accept comments and duplicate keys."""
+    text = _STRING_OR_COMMENT.sub(
+        lambda found: re.sub(".", " ", found[0]) if found["comment"] else found[0], text
+    )
+    try:
+        json.loads(text, parse_int=len, object_pairs_hook=len)
+    except json.JSONDecodeError as error:
+        raise make_syntax_error(text, error.pos, "JSON") from None
+    except RecursionError:
+        raise make_depth_error(text, 0) from None
 
 
 def check_json(text: str) -> Iterator[Finding]:

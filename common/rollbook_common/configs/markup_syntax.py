@@ -10,13 +10,14 @@ import re
 import sys
 from html.parser import HTMLParser
 from typing import TYPE_CHECKING, Final
-from xml.parsers import expat  # only checks syntax; see _XmlCheck
+from xml.parsers import expat  # only checks syntax; see XmlCheck
 
 from rollbook.parsers.findings import (
     FALSE_SPACES,
     MAX_DEPTH,
     ContentError,
     Finding,
+    UncheckedContentError,
     describe_false_space,
     make_depth_error,
     make_finding,
@@ -60,7 +61,7 @@ def check_xml(text: str) -> Iterator[Finding]:
         if space := found["space"]:
             yield make_finding(text, found.start("space"), describe_false_space(space))
             break
-    _XmlCheck(text).run()
+    XmlCheck(text).run()
 
 
 def _check_declared_encoding(text: str) -> Iterator[Finding]:
@@ -75,7 +76,7 @@ def _check_declared_encoding(text: str) -> Iterator[Finding]:
             yield make_finding(text, found.start("name"), message)
 
 
-class _XmlCheck:
+class XmlCheck:
     def __init__(self, text: str) -> None:
         self._text = text
         self._data = text.encode()
@@ -103,7 +104,7 @@ class _XmlCheck:
 
     def _reject_entity(self, *_: object) -> None:
         message = "cannot validate XML that declares an entity"
-        raise ContentError(make_finding(self._text, self._get_offset(), message))
+        raise UncheckedContentError(make_finding(self._text, self._get_offset(), message))
 
     def _count_declared_attribute(self, *_: object) -> None:
         self._declared_attributes += 1

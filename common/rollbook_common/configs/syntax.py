@@ -1,7 +1,8 @@
 """The syntax check that the console and the CLI run on configuration content.
 
 Findings are warnings. They cover invalid syntax as well as content that parses but that applications reject
-or misread, such as a duplicate key. Nothing stops a user from publishing such content.
+or misread, such as a duplicate key. `find_parse_error` reports only what stops an application from loading
+the content, because the registry can reject a publish on that basis.
 
 The registry runs this check in a thread, on content from its users. Each checker therefore puts limits in
 front of its parser, and reports content that exceeds them instead of reading it.
@@ -9,13 +10,17 @@ front of its parser, and reports content that exceeds them instead of reading it
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import re
 from typing import TYPE_CHECKING, Final
 
-from rollbook.parsers.findings import ContentError, Finding, normalize_content
-from rollbook.parsers.properties_parser import check_properties
+from rollbook.model.configs import guess_config_type
+from rollbook.parsers.findings import ContentError, Finding, UncheckedContentError, normalize_content
+from rollbook.parsers.properties_parser import check_properties, parse_properties
 from rollbook.parsers.toml_values import parse_toml
-from rollbook_common.configs.json_syntax import check_json
-from rollbook_common.configs.markup_syntax import check_html, check_xml
+from rollbook_common.configs.json_syntax import check_json, parse_commented_json
+from rollbook_common.configs.markup_syntax import XmlCheck, check_html, check_xml
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -46,6 +51,62 @@ def check_syntax(text: str, config_type: str) -> list[Finding]:
     except ContentError as error:
         findings.append(error.finding)
     return sorted(findings)
+
+
+def select_format(data_id: str, config_type: str) -> str:
+    """Return the format in which applications parse a configuration, or an empty string if it is unknown.
+
+    The extension takes precedence, because Spring ignores the type and Nacos clients rarely set it. Clients
+    encrypt the content if the data ID starts with ``cipher-``.
+    """
+    if data_id.startswith("cipher-"):
+        return ""
+    for format_ in (guess_config_type(data_id), config_type):
+        if format_ in _CHECKS:
+            return format_
+    return ""
+
+
+def find_publish_warnings(data_id: str, text: str, config_type: str) -> list[Finding]:
+    """Return the findings of `check_syntax`, and the values that would not be read as they are written."""
+    format_ = config_type if config_type in _CHECKS else select_format(data_id, config_type)
+    findings = check_syntax(text, format_)
+    if format_ in {"yaml", "properties"}:
+        from rollbook_common.configs import misread_values  # noqa: PLC0415  # slow to import
+
+        find = (
+            misread_values.find_misread_yaml if format_ == "yaml" else misread_values.find_misread_properties
+        )
+        with contextlib.suppress(ContentError):  # The syntax check has already reported it.
+            findings += itertools.islice(find(normalize_content(text, format_)), MAX_FINDINGS - len(findings))
+    return sorted(findings)
+
+
+def find_parse_error(content: bytes, format_: str) -> str:
+    """Describe the error that stops applications from loading the content, without quoting any of it.
+
+    HTML, and content that exceeds a parser's limits, are assumed to be valid.
+    """
+    text = normalize_content(content.decode(errors="replace"), format_)
+    finding = None
+    try:
+        if format_ == "yaml":
+            from rollbook_common.configs.yaml_syntax import find_yaml_error  # noqa: PLC0415  # slow to import
+
+            finding = find_yaml_error(text)
+        elif format_ == "json":
+            parse_commented_json(text)
+        elif format_ == "properties":
+            parse_properties(text)
+        elif format_ == "toml":
+            _check_toml(text)
+        elif format_ == "xml":
+            XmlCheck(text).run()
+    except UncheckedContentError:
+        return ""
+    except ContentError as error:
+        finding = error.finding
+    return re.sub(r'(?<=duplicate key) ".*"', "", str(finding)) if finding else ""
 
 
 def _check_toml(text: str) -> Iterable[Finding]:

@@ -64,6 +64,16 @@ def check_yaml(text: str) -> Iterator[Finding]:
     yield from rejected
 
 
+def find_yaml_error(text: str) -> Finding | None:
+    """Return or raise the first finding that stops Spring Boot from loading the content."""
+    source = prepare_source(_TAB_STARTING_BLOCK.sub(r"\1_", text))
+    structure = _StructureCheck(text)
+    for event in read_events(text, source):
+        if (finding := structure.check_event(event)) is not None:
+            return finding
+    return next(find_snakeyaml_errors(text, source), None)
+
+
 def _check_events(text: str, source: str) -> Iterator[Finding]:
     structure = _StructureCheck(text)
     spaces = (found.end() - 1 for found in _MISPLACED_SPACE.finditer(text))

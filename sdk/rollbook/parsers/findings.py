@@ -51,6 +51,10 @@ class ContentError(ValueError):
         self.finding = finding
 
 
+class UncheckedContentError(ContentError):
+    """Raised for content that may be valid, but that would be too expensive or unsafe to parse."""
+
+
 def normalize_content(text: str, format_: str) -> str:
     """Remove a byte order mark and convert line endings to LF, which is the form that the parsers expect.
 
@@ -75,7 +79,9 @@ def make_syntax_error(text: str, offset: int, language: str, reason: str = "") -
 
 def make_limit_error(text: str, offset: int, excess: str) -> ContentError:
     """Return the error for content that may be valid but would be too expensive to parse."""
-    return ContentError(make_finding(text, offset, f"{excess}, so the rest of the content was not read"))
+    return UncheckedContentError(
+        make_finding(text, offset, f"{excess}, so the rest of the content was not read")
+    )
 
 
 def make_depth_error(text: str, offset: int, limit: int = MAX_DEPTH) -> ContentError:

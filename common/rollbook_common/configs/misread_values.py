@@ -1,0 +1,56 @@
+"""Finds values that parse, but that applications do not read as they are written.
+
+Unlike a replacement, a publish does not say which string was intended. These checks therefore ignore the
+conversions that are usually deliberate, such as ``off``, ``0.50``, and ``0xFF``.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+import yaml
+
+from rollbook.parsers.findings import make_finding
+from rollbook.parsers.properties_parser import read_entries
+from rollbook.parsers.yaml_events import get_offset, prepare_source, read_events
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook.parsers.findings import Finding
+
+_CHANGED_NUMBER: Final = re.compile(r"0[0-7]+|\+\d+|\d+[eE]\d+|[1-9]\d*(?::[0-5]?\d)+|[1-9]\d*\.\d*[1-9]0")
+"""Matches numbers such as ``000415``, ``+86138``, ``12e3``, ``12:30``, and ``1.10``."""
+_COMMENT_AS_VALUE: Final = re.compile(r" #[!-~]++$", re.MULTILINE)
+_ESCAPE: Final = re.compile(r"\\(?:[tnrfu\W]|(?P<unknown>\w))")
+
+
+def find_misread_yaml(text: str) -> Iterator[Finding]:
+    for event in read_events(text, prepare_source(text)):
+        if not isinstance(event, yaml.ScalarEvent) or event.style:
+            continue
+        offset = get_offset(event)
+        if not event.tag and _CHANGED_NUMBER.fullmatch(event.value):
+            meaning = "a number, which changes how it is written"
+        elif event.value:
+            continue
+        elif event.tag and not event.tag.endswith((":null", ":str")):
+            meaning = "a YAML tag, which Spring Boot rejects"
+        elif event.anchor:
+            meaning = "a YAML anchor"
+        elif _COMMENT_AS_VALUE.match(text, offset):
+            meaning, offset = "a comment", offset + 1
+        else:
+            continue
+        yield make_finding(
+            text, offset, f"the value is read as {meaning}; put it in quotes if it is a string"
+        )
+
+
+def find_misread_properties(text: str) -> Iterator[Finding]:
+    for entry in read_entries(text):
+        for escape in _ESCAPE.finditer(text, entry.start, entry.end):
+            if escape["unknown"]:
+                yield make_finding(text, escape.start(), "Java drops this backslash; double it to keep it")
+                break
