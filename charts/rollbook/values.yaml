@@ -50,6 +50,8 @@ configs:
   enabled: false
   # -- Level of access that anonymous clients have to configurations: `none`, `read`, or `write`. Keep in mind that configurations often contain passwords.
   anonymousAccess: none
+  # -- Reject content that does not parse, if an earlier version of the configuration did. Rollbacks, imports, and the bridge are exempt.
+  rejectBroken: false
   # -- Maximum number of configurations.
   maxCount: 20000
   # -- Maximum total size of all configurations, including their history. If empty, it is 512Mi, or less if the memory limits and volumes of the registry and the bundled etcd cannot hold that much. If you set a size that does not fit, the chart rejects it and lists the values to change.

@@ -130,6 +130,10 @@ CASES = {
             'rollbook_config_delivery_problems{%s,state="write_failed"}': "1x20",
         },
     ),
+    "RollbookConfigBroken": (
+        {"rollbook_configs_broken{%s}": "1x20"},
+        {"rollbook_configs_broken{%s}": "0x20"},
+    ),
     "RollbookConfigRolloutFailed": (
         {'rollbook_config_rollouts{%s,state="failed"}': "1x20"},
         {
@@ -235,6 +239,7 @@ AGGREGATED = {
     "RollbookOperatorSlow": ["instance", "le"],
     "RollbookConfigFilesLate": ["instance", "state"],
     "RollbookConfigReloadFailing": ["instance", "state"],
+    "RollbookConfigBroken": ["instance"],
     "RollbookConfigRolloutFailed": ["instance", "state"],
     "RollbookConfigMapsNotPublished": ["instance", "ready"],
     "RollbookBridgeDown": ["instance"],

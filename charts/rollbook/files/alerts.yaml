@@ -178,6 +178,14 @@ groups:
         annotations:
           summary: Applications are not reloading their configurations
           description: "{{ $value }} applications have new configuration files but have not reloaded them. The pods' ConfigReloadFailed and ConfigReloadPending Events give the reasons, as does `rollbook config clients`."
+      - alert: RollbookConfigBroken
+        expr: max by (job, namespace) (rollbook_configs_broken{job="rollbook"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A configuration no longer parses
+          description: "{{ $value }} configurations have syntax errors, so applications may fail to start. Run `rollbook doctor` to locate the errors."
       - alert: RollbookConfigRolloutFailed
         expr: max by (job, namespace) (rollbook_config_rollouts{job="rollbook",state="failed"}) > 0
         for: 1m

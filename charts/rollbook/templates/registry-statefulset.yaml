@@ -123,6 +123,9 @@ spec:
             - --anonymous-configs={{ .Values.configs.anonymousAccess }}
             - --max-configs={{ int64 .Values.configs.maxCount }}
             - --max-config-bytes={{ include "rollbook.maxConfigBytes" . }}
+            {{- if .Values.configs.rejectBroken }}
+            - --reject-broken-configs=true
+            {{- end }}
             {{- end }}
             {{- if .Values.etcd.enabled }}
             - --etcd-maintenance=true

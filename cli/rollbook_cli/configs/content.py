@@ -143,9 +143,12 @@ async def write_config(
     expected_md5: str,
     details: dict[str, Any],
     note: str | None = None,
+    is_import: bool = False,
 ) -> None:
     """Publish content with its metadata, using the batch endpoint if query parameters cannot carry it all."""
     with note_query(note) as query:
+        if is_import:
+            query["import"] = "true"
         if details.keys() <= _QUERY_DETAILS and len(quote(str(details | query))) <= _MAX_QUERY_LENGTH:
             query |= {
                 name: value if isinstance(value, str) else ",".join(value) for name, value in details.items()
@@ -241,9 +244,9 @@ def check_text(text: bytes, name: str) -> bytes:
 
 def warn_of_syntax_error(data_id: str, text: bytes, config_type: str) -> None:
     """Print the same findings that the console shows when it reviews this content."""
-    from rollbook_common.configs.syntax import check_syntax  # noqa: PLC0415  # most commands parse nothing
+    from rollbook_common.configs.syntax import find_publish_warnings  # noqa: PLC0415  # slow to import
 
-    for finding in check_syntax(text.decode(), config_type):
+    for finding in find_publish_warnings(data_id, text.decode(), config_type):
         click.echo(f"Warning: {data_id}: {finding}", err=True)
 
 

@@ -493,7 +493,8 @@ async def _publish(api: ApiClient, archive: _Source, item: _PlannedImport, note:
     config, text = item.config, _read_again(archive, item)
     if compute_md5(text) != item.md5:
         raise click.ClickException("the file has changed since the import started")
-    await write_config(
+    write = partial(
+        write_config,
         api,
         config.data_id,
         check_text(text, "the content"),
@@ -501,6 +502,14 @@ async def _publish(api: ApiClient, archive: _Source, item: _PlannedImport, note:
         details={"namespace": _locate(api, config).namespace, "group": config.group, **config.details},
         note=note,
     )
+    try:
+        await write()
+    except RefusedError as error:
+        if (error.code, error.field) != ("bad_value", "content"):
+            raise
+        # Imports are exempt from --reject-broken-configs. Ask for the exemption only when it is needed,
+        # because older registries reject the parameter.
+        await write(is_import=True)
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from rollbook_common.program.heap import trim_heap
 from rollbook_common.program.pacing import select_paced
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
+from rollbook_registry.configs.broken_content import BrokenContent
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.delivery_status import MAX_LISTED_PROBLEMS, Deliveries
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
@@ -39,11 +40,12 @@ if TYPE_CHECKING:
     from rollbook.model.config_responses import PodDeliveries
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.api.broken_configs import BrokenConfig
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.configs.core.listener import ConfigListener
     from rollbook_registry.configs.core.listener_reports import ListenedConfig, ListeningReport
-    from rollbook_registry.configs.core.records import ConfigRecord
+    from rollbook_registry.configs.core.records import ConfigRecord, VersionKey
     from rollbook_registry.configs.core.search import ConfigFilter
     from rollbook_registry.configs.settings import ConfigSettings
     from rollbook_registry.storage.core.record_kind import RecordChange
@@ -118,17 +120,21 @@ class ConfigCenter:
         )
         self.deliveries = Deliveries(clock)
         self.pod_health = PodHealthTable(clock)
+        self.broken = BrokenContent(self.catalog, wall=wall)
         self.writer = ConfigWriter(
             self.catalog,
             record_service,
             wall=wall,
             max_configs=settings.max_configs,
             max_bytes=settings.max_config_bytes,
+            check_content=self.broken.check_write if settings.reject_broken_configs else None,
         )
         self.proposals = ProposalReader(self.catalog, self.access, self.present_record)
         if metrics is not None:
             metrics.register(
-                ConfigCollector(self.catalog, self.subscriptions, self.deliveries, self.writer.change_counts)
+                ConfigCollector(
+                    self.catalog, self.subscriptions, self.deliveries, self.writer.change_counts, self.broken
+                )
             )
         self.find_client_services: Callable[[list[ConfigListener]], list[list[ServiceKey]]] = (
             lambda listeners: [[] for _ in listeners]
@@ -150,6 +156,8 @@ class ConfigCenter:
         permissions_differ = self.access.apply_changes(changes)
         self._notify_changes(self.catalog.apply_changes(changes))
         self._trim_after_wide_text(changes)
+        if self.enabled:
+            self.broken.note_changes(changes)
         if permissions_differ and self.needs_confirmation:
             # Confirm that this replica is current before rechecking listeners. Otherwise, it could push
             # content that is older than what clients received from other replicas.
@@ -294,6 +302,18 @@ class ConfigCenter:
         """Return the regular versions that have an unfinished rollout and that the client can read."""
         rollouts = self.catalog.rollouts
         return [(key, rollouts[key]) for key in sorted(rollouts) if self.access.can_read(viewer, key)]
+
+    def find_syntax_error(self, key: VersionKey, record: ConfigRecord) -> str:
+        """Describe the error in a current or past version that is known to be broken. This parses nothing."""
+        return self.broken.find_error(key, record)
+
+    def list_broken_configs(self, viewer: ClientIdentity, namespace: str = "") -> list[BrokenConfig]:
+        """Return the broken regular versions and gray releases that the client can read, sorted by key."""
+        return [
+            config
+            for config in self.broken.list_broken()
+            if namespace in {"", config.namespace} and self.access.can_read(viewer, config.key)
+        ]
 
     def describe_clients(self, key: ConfigKey, limit: int) -> ListeningReport:
         """Report on this replica's listeners for a configuration, listing at most ``limit`` individually."""

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from prometheus_client import CollectorRegistry, Metric
 
+    from rollbook_registry.configs.broken_content import BrokenContent
     from rollbook_registry.configs.core.catalog import ConfigCatalog
     from rollbook_registry.configs.core.delivery_status import Deliveries
     from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
@@ -46,11 +47,13 @@ class ConfigCollector(Collector):
         subscriptions: ConfigSubscriptions,
         deliveries: Deliveries,
         change_counts: Mapping[str, int],
+        broken: BrokenContent,
     ) -> None:
         self._catalog = catalog
         self._subscriptions = subscriptions
         self._deliveries = deliveries
         self._change_counts = change_counts
+        self._broken = broken
 
     def collect(self) -> Iterable[Metric]:
         catalog, subscriptions = self._catalog, self._subscriptions
@@ -59,6 +62,11 @@ class ConfigCollector(Collector):
             "rollbook_config_bytes",
             "Approximate size of all configurations, including their history, in bytes",
             value=catalog.stored_bytes,
+        )
+        yield GaugeMetricFamily(
+            "rollbook_configs_broken",
+            "Number of configurations that do not parse, although an earlier version did",
+            value=len({config.key for config in self._broken.list_broken()}),
         )
         listeners = GaugeMetricFamily(
             "rollbook_config_listeners", "Number of active configuration subscriptions", labels=("protocol",)

@@ -58,7 +58,7 @@ from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreExhaustedError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from rollbook.model.configs import ConfigKey
     from rollbook_common.api.rollout_updates import RolloutUpdate
@@ -92,6 +92,7 @@ class ConfigWriter:
         max_configs: The maximum number of configurations, excluding deleted configurations.
         max_bytes: The maximum total size of all content and history. When necessary, the history of deleted
             configurations is purged to make room for new content.
+        check_content: Receives the planned changes of a publish, and raises `Problem` to reject them.
     """
 
     def __init__(
@@ -102,7 +103,9 @@ class ConfigWriter:
         wall: Callable[[], float],
         max_configs: int,
         max_bytes: int,
+        check_content: Callable[[Sequence[RecordChange]], Awaitable[None]] | None = None,
     ) -> None:
+        self._check_content = check_content
         self._catalog = catalog
         self._record_service = record_service
         self._write_if_unchanged = record_service.write_if_unchanged
@@ -155,6 +158,7 @@ class ConfigWriter:
         return await self._write(
             (key,),
             lambda: self._planner.plan_publication(version_key, text, details, rule, author, condition),
+            publisher=author,
         )
 
     async def write_all(self, writes: Sequence[ConfigWrite], *, author: Author) -> list[StoredConfig | None]:
@@ -178,7 +182,7 @@ class ConfigWriter:
         for n, write in enumerate(writes):
             _name_write(n, functools.partial(check_write, write))
         try:
-            return await self._write(keys, plan_all)
+            return await self._write(keys, plan_all, publisher=author)
         except Problem as problem:
             if problem.code == "too_large":  # The batch does not fit into one transaction of the store.
                 raise request_too_large(BATCH_LIMIT, problem.accepted) from None
@@ -229,6 +233,7 @@ class ConfigWriter:
         return await self._write(
             (key,),
             lambda: self._planner.plan_promotion(VersionKey(key, gray), author, condition, formal_condition),
+            publisher=author,
         )
 
     async def update_rollout(
@@ -249,7 +254,7 @@ class ConfigWriter:
                 changes += self._planner.plan_rollout_update(key, content, update, rule, author)
             return WritePlan(changes, None)
 
-        await self._write(list(contents), plan)
+        await self._write(list(contents), plan, publisher=author)
 
     async def propose(
         self, key: ConfigKey, content: bytes, *, author: Author, details: ConfigDetails = NO_DETAILS
@@ -262,7 +267,9 @@ class ConfigWriter:
         check_write(ConfigWrite(key, content, details))
         text = pack_content(content)
         async with self._proposal_lock:
-            return await self._write((key,), lambda: self._planner.plan_proposal(key, text, details, author))
+            return await self._write(
+                (key,), lambda: self._planner.plan_proposal(key, text, details, author), publisher=author
+            )
 
     async def publish_proposal(
         self, key: ConfigKey, *, author: Author, etag: str, beta_version: int = 0
@@ -275,7 +282,7 @@ class ConfigWriter:
             Problem: 404 ``not_found``, 412 ``precondition_failed``, or the errors of `publish`.
         """
         config = await self._write(
-            (key,), lambda: self._planner.plan_approval(key, author, etag, beta_version)
+            (key,), lambda: self._planner.plan_approval(key, author, etag, beta_version), publisher=author
         )
         get_audited_request().details["proposed_by"] = _name_in_audit(config.record.proposed_by)
         return config
@@ -372,8 +379,13 @@ class ConfigWriter:
 
     # --- writing ---------------------------------------------------------------------------------------
 
-    async def _write(self, keys: Sequence[ConfigKey], plan: Callable[[], WritePlan[T]]) -> T:
-        """Lock the configurations, and commit the changes that ``plan`` returns."""
+    async def _write(
+        self, keys: Sequence[ConfigKey], plan: Callable[[], WritePlan[T]], *, publisher: Author | None = None
+    ) -> T:
+        """Lock the configurations, and commit the changes that ``plan`` returns.
+
+        Pass ``publisher`` if the plan can contain new content, which may have to be checked.
+        """
         held = []
         try:
             # Acquire the locks in sorted order to avoid deadlocks.
@@ -381,6 +393,10 @@ class ConfigWriter:
                 lock = self._locks.setdefault(key, asyncio.Lock())
                 await lock.acquire()
                 held.append(lock)
+            if self._check_content is not None and publisher is not None and not publisher.copies_content:
+                # This plan is not committed, because another replica can change the catalog during the check.
+                await self._record_service.prepare_write()
+                await self._check_content(plan().changes)
             return await self._commit_plan(keys, plan)
         finally:
             for lock in held:

@@ -14,6 +14,11 @@ class ConfigSettings(AuthSettings):
         default=True,
         help="Whether to serve configurations through the HTTP API, sessions, and the Nacos APIs.",
     )
+    reject_broken_configs: bool = setting(
+        default=False,
+        help="Whether to reject content that does not parse, if an earlier version of the configuration did. "
+        "Rollbacks, imports, and the bridge are exempt.",
+    )
     max_configs: int = setting(20_000, "Maximum number of configurations.", minimum=0, maximum=1_000_000)
     max_config_bytes: int = setting(
         512 * 1024 * 1024,

@@ -439,6 +439,12 @@ class ConfigCatalog:
         # A history entry can be written before its successor is committed. Hide it until then.
         return [e for e in reversed(version.history.values()) if current is None or e.version < current]
 
+    def has_version(self, key: HistoryKey) -> bool:
+        """Return whether a version is the current one or is still in the history. This never raises."""
+        version = self._configs.get(key.config, {}).get(key.gray, _NO_VERSION)
+        is_current = version.record is not None and version.record.version == key.version
+        return is_current or key.version in version.history
+
     def restore_version(self, key: HistoryKey) -> StoredConfig | None:
         """Return the version with the given number, reconstructing its content from the history if needed.
 

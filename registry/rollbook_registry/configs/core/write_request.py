@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from rollbook.model.configs import BRIDGE_SOURCE_PREFIX
 from rollbook.model.identifiers import unmap_ipv4
 from rollbook_registry.auth.core.identity import Role, format_record_creator
 from rollbook_registry.configs.core.records import Annotation
@@ -30,6 +31,7 @@ class Author(NamedTuple):
         restored_version: The version that the change rolls back to, if any.
         proposed_by: The author of the proposal that the change publishes, if any.
         is_fix: See `Annotation`.
+        is_import: Whether the write copies existing content from an archive or another registry.
     """
 
     name: str = ""
@@ -42,6 +44,13 @@ class Author(NamedTuple):
     sees_authors: bool = False
     proposed_by: str = ""
     is_fix: bool = False
+    is_import: bool = False
+
+    @property
+    def copies_content(self) -> bool:
+        """Whether this is a rollback, an import, or a bridge, which must be able to copy broken content."""
+        is_bridge = self.detaches_copy or self.source.startswith(BRIDGE_SOURCE_PREFIX)
+        return is_bridge or self.is_import or bool(self.restored_version)
 
     @classmethod
     def from_identity(cls, identity: ClientIdentity, ip: str, source: str = "") -> Author:

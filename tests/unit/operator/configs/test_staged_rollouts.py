@@ -404,6 +404,17 @@ async def test_a_new_syntax_error_is_held_back_without_quoting_the_content(fleet
         await operator.wait()
 
 
+async def test_the_registrys_rejection_of_broken_content_is_reported(fleet, operator, monkeypatch):
+    operator.apply("secret: [", {})
+    await operator.wait()
+    center = fleet.registry.server.configs
+    monkeypatch.setattr(center.writer, "_check_content", center.broken.check_write)
+    for notes, content, line in [(STAGED, "secret: {", 1), ({}, "\nsecret: {", 2)]:
+        operator.apply(content, notes)
+        await operator.shows(f"does not parse (--reject-broken-configs): line {line}")
+    assert "secret" not in str(operator.events)
+
+
 async def test_an_invalid_value_holds_back_the_other_keys(fleet, operator):
     operator.apply(OLD, other="1")
     await operator.wait()

@@ -13,7 +13,12 @@ from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.diagnose.doctor.findings import Finding
 from rollbook_cli.diagnose.doctor.registry.access import check_identity, check_rejections
 from rollbook_cli.diagnose.doctor.registry.backups import check_backups
-from rollbook_cli.diagnose.doctor.registry.configs import check_deliveries, check_mismatches, check_rollouts
+from rollbook_cli.diagnose.doctor.registry.configs import (
+    check_broken_configs,
+    check_deliveries,
+    check_mismatches,
+    check_rollouts,
+)
 from rollbook_cli.diagnose.doctor.registry.installation import (
     check_config_space,
     check_etcd_quorum,
@@ -64,6 +69,7 @@ async def check_registry(
         check_deliveries,
         check_mismatches,
         check_rollouts,
+        check_broken_configs,
     ):
         async for finding in check(server.api):
             yield finding

@@ -1,4 +1,4 @@
-"""The checks of ``rollbook doctor`` for configurations that have not reached their clients."""
+"""The checks of ``rollbook doctor`` for configurations that are broken or have not reached their clients."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING
 import click
 
 from rollbook.model.config_responses import ROLLOUT_FAILED, ConfigPage, PodDeliveries
+from rollbook.model.configs import FORMAL
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.diagnose.doctor.findings import MAX_LISTED, Finding, describe_silent_replicas
+from rollbook_common.api.broken_configs import BrokenConfigs
 from rollbook_common.api.config_delivery import ConfigMismatches, describe_state, group_problems
 from rollbook_common.program.wording import format_count
 
@@ -48,10 +50,7 @@ async def check_mismatches(api: ApiClient) -> AsyncIterator[Finding]:
     try:
         report = await api.fetch_json("/config-mismatches", ConfigMismatches, scoped=False)
     except click.ClickException as error:
-        # These errors are expected if the user is not an administrator, configurations are disabled, or
-        # the registry is too old to have the route.
-        expected = {"unauthenticated", "forbidden", "not_supported", "not_found"}
-        if not (isinstance(error, RefusedError) and error.code in expected):
+        if not _is_expected(error):
             yield Finding("warning", subject, f"could not be checked: {error.message}")
         return
     for found in report.mismatches[:MAX_LISTED]:
@@ -68,6 +67,37 @@ async def check_mismatches(api: ApiClient) -> AsyncIterator[Finding]:
         yield Finding("warning", subject, f"{more} more may be in the wrong namespace or group")
     if report.silent_replicas:
         yield Finding("warning", subject, report.describe_gap())
+
+
+async def check_broken_configs(api: ApiClient) -> AsyncIterator[Finding]:
+    subject = "configuration syntax"
+    try:
+        report = await api.fetch_json("/config-errors", BrokenConfigs, scoped=False)
+    except click.ClickException as error:
+        if not _is_expected(error):
+            yield Finding("warning", subject, f"could not be checked: {error.message}")
+        return
+    for config in report.configs[:MAX_LISTED]:
+        scope = ["--namespace", config.namespace, "--group", config.group]
+        version, advice = f"version {config.version}", "Publish corrected content."
+        if config.gray != FORMAL:
+            version, advice = f"gray release {config.gray}", "Correct or stop the gray release."
+        elif config.source:
+            advice = f"Correct the content in {config.source}."
+        elif config.last_valid_version:
+            arguments = shlex.join([config.data_id, str(config.last_valid_version), *scope])
+            advice = f"Publish corrected content, or run `rollbook config rollback {arguments}`."
+        yield Finding(
+            "warning", f"configuration {config.key}", f"{version} does not parse: {config.error}", advice
+        )
+    if (more := len(report.configs) - MAX_LISTED) > 0:
+        yield Finding("warning", subject, f"{more} more cannot be parsed")
+
+
+def _is_expected(error: click.ClickException) -> bool:
+    """Return whether the user lacks permission, configurations are disabled, or the registry is too old."""
+    expected = {"unauthenticated", "forbidden", "not_supported", "not_found"}
+    return isinstance(error, RefusedError) and error.code in expected
 
 
 async def check_rollouts(api: ApiClient) -> AsyncIterator[Finding]:

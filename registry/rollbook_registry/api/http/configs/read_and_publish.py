@@ -213,6 +213,9 @@ DETACH: Final = parameters.make_boolean_parameter(
     "Replaces a read-only copy that a bridge has imported with an ordinary, writable configuration. Requires "
     "an administrator.",
 )
+IMPORT: Final = parameters.make_boolean_parameter(
+    "import", "Marks the request as an import, which is exempt from `--reject-broken-configs`."
+)
 CONFIGS_PER_PAGE: Final = parameters.make_integer_parameter(
     "size", 100, minimum=1, maximum=1000, description="The number of configurations per page."
 )
@@ -287,7 +290,7 @@ class ConfigsApi:
                     "/configs",
                     operation_id="write_configs",
                     handler=self.write_configs,
-                    parameters=(NOTE,),
+                    parameters=(NOTE, IMPORT),
                     body=RequestBody(
                         type=ConfigWritesBody,
                         description=f"Up to {MAX_WRITES} configurations to publish or delete.",
@@ -319,7 +322,7 @@ class ConfigsApi:
                     operation_id="publish_config",
                     handler=self.put_config,
                     make_fast_path_handler=self.make_put_handler,
-                    parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, NOTE, DETACH),
+                    parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, NOTE, DETACH, IMPORT),
                     body=TEXT_BODY,
                     responses=(
                         ResponseSpec(
@@ -469,6 +472,7 @@ class ConfigsApi:
             author = Author.from_identity(identity, request.peer)
             author = author._replace(
                 note=note,
+                is_import=bool(values[IMPORT]),
                 is_write_only=not can_access(identity, key, READ),
                 sees_authors=center.can_see_authors(identity),
             )
@@ -510,6 +514,7 @@ class ConfigsApi:
         """
         key = build_config_key(values)
         author = await authorize_author(self._center, request, key, values[NOTE])
+        author = author._replace(is_import=bool(values[IMPORT]))
         if values[DETACH]:
             identity = await request.authenticate()
             permissions.check_can_bridge(identity, "make an imported copy writable")
@@ -549,7 +554,9 @@ class ConfigsApi:
             author = await authorize_author(self._center, request, key, values[NOTE])
             writes.append(config.make_write(key, author))
             authors.append(author)
-        author = author._replace(is_write_only=any(each.is_write_only for each in authors))
+        author = author._replace(
+            is_write_only=any(each.is_write_only for each in authors), is_import=bool(values[IMPORT])
+        )
         written = await self._center.writer.write_all(writes, author=author)
         published = [
             describe_written(stored, its_author, write.details)

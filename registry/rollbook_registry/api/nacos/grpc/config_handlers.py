@@ -92,7 +92,7 @@ class ConfigRequestHandlers:
                 connection.peer.ip,
                 parameters.get("src_user") or "",
                 can_read=self._center.access.can_read(identity, key),
-            ),
+            )._replace(is_import=connection.peer.is_bridge),
             # A bridge sends an empty description or the type "text" in order to reset that attribute.
             details=config_parameters.parse_config_details(
                 parameters,

@@ -300,7 +300,7 @@ class ConfigTransferHandlers:
                     request.client_ip,
                     request.parameters.get_text("src_user"),
                     can_read=self._center.access.can_read(request.identity, config.key),
-                ),
+                )._replace(is_import=True),
                 details=config.details,
                 condition=check,
             )
