@@ -281,6 +281,44 @@ class Fence(Frame, frozen=True, kw_only=True):
     pods: list[GonePod]
 
 
+class PodProblem(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """A problem that occurred ``at`` a Unix time.
+
+    It counts as a failure between ``fails_from`` and ``fails_until``, where 0 means that there is no bound.
+    """
+
+    kind: str
+    at: float
+    detail: str = ""
+    fails_from: float = 0.0
+    fails_until: float = 0.0
+
+
+class PodDetails(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """The facts about a pod from which the registry derives rollouts and failures.
+
+    Attributes:
+        namespace: The Kubernetes namespace.
+        workload: The pod's controller as kubectl names it, such as ``deployment/orders``.
+        revision: The hash by which the controller identifies the pod's template.
+        template: A hash of the pod's spec. Unlike ``revision``, it is not changed by a restart.
+        image_ids: A hash of the digests of the images, once all of them have been pulled.
+        ready_at: The Unix time at which the application became ready, or 0 if it is not ready.
+    """
+
+    namespace: str
+    name: str
+    rollbook_namespace: str
+    workload: str
+    revision: str = ""
+    template: str = ""
+    images: tuple[str, ...] = ()
+    image_ids: str = ""
+    created_at: float = 0.0
+    ready_at: float = 0.0
+    problem: PodProblem | None = None
+
+
 class PodHealth(
     msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
@@ -290,6 +328,7 @@ class PodHealth(
     ready: bool = False
     restarts: int = 0
     terminating: bool = False
+    details: PodDetails | None = None
 
 
 class PodStatus(Frame, frozen=True, kw_only=True):
@@ -400,6 +439,7 @@ class Attached(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
             this flag matches the whole string against its namespace rules.
         accepts_failures: Whether heartbeats may include ``failure``, which older registries reject.
         accepts_pod_status: Whether the operator may send ``podstatus``, which older registries reject.
+        accepts_pod_details: Whether ``podstatus`` may include ``details``, which older registries reject.
     """
 
     boot: str
@@ -412,6 +452,7 @@ class Attached(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
     accepts_nodes: bool = False
     accepts_failures: bool = False
     accepts_pod_status: bool = False
+    accepts_pod_details: bool = False
 
 
 class Done(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):

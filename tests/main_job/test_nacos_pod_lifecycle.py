@@ -243,6 +243,9 @@ async def test_drained_instance_receives_no_calls_at_the_protection_threshold(sc
 async def test_pod_that_is_not_connected_gets_an_event_and_a_warning_from_doctor(scene):
     await scene.create_pod()
     scene.set_time("creationTimestamp", -61)
+    running = {"startedAt": scene.pod["metadata"]["creationTimestamp"]}
+    status = {"containerStatuses": [{"name": "app", "ready": True, "state": {"running": running}}]}
+    scene.kube.put(scene.pod | {"status": scene.pod["status"] | status})
     await scene.other.close()  # the registry would take this client for the pod's application
     for replica in (scene.first, scene.second):
         replica.server.nacos_context.relayed_pods.recorded_since -= 120

@@ -395,6 +395,15 @@ async def test_registry_reports_a_pod_that_has_not_connected_or_was_denied(scene
     assert report["connection_problems"] == []
 
 
+async def test_the_wait_for_a_connection_begins_when_the_application_starts(scene):
+    await scene.start()
+    scene.registry.server.nacos_context.relayed_pods.recorded_since -= 1200
+    await scene.report_pod("127.0.0.8", uid="initializing", age=600, started="")
+    await scene.report_pod("127.0.0.9", uid="just-started", age=600, started=str(int(time.time())))
+    await scene.report_pod(age=600, started=str(int(time.time() - 61)))
+    assert [problem["uid"] for problem in await scene.problems()] == [UID]
+
+
 async def test_a_denial_names_what_would_grant_access(scene):
     async def remedy():
         return (await scene.problems())[0]["remedy"]

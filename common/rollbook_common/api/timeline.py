@@ -1,4 +1,4 @@
-"""The responses of the timeline, and of the search for changes that may have caused an outage."""
+"""The responses of the timeline, and of the search for changes that may have caused a failure."""
 
 from __future__ import annotations
 
@@ -8,20 +8,33 @@ import msgspec
 
 from rollbook.model.configs import FORMAL, ConfigKey
 from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.failures import Failure
 
 CONFIG: Final = "config"
+ROLLOUT: Final = "rollout"
 SERVICE: Final = "service"
+KINDS: Final = (CONFIG, ROLLOUT, SERVICE)
+
+ROLLED_OUT: Final = "rolled_out"
+RESTARTED: Final = "restarted"
+ROLLOUT_UNDONE: Final = "rollout_undone"
+PODS_FAILING: Final = "pods_failing"
 
 SUSPECT_SECONDS: Final = 30 * 60
-"""The length of the period before an outage in which a change is considered a possible cause."""
+"""The length of the period before a failure in which a change is considered a possible cause."""
 
 
 class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """A change to a configuration, or an event of a service. `kind` is `config` or `service`.
+    """A change or an event. `kind` is `config`, `rollout`, or `service`, and `at` is a Unix timestamp.
 
-    For a configuration, `name` is the data ID, and `action` is `published`, `deleted`, or `rolled_back`. For
-    a service, `action` is `offline`, `online`, `split_changed`, `split_removed`, or the reason of an event,
-    and `instance` is the key of the affected instance. `at` is a Unix timestamp.
+    For a configuration, `name` is the data ID, and `action` is `published`, `deleted`, or `rolled_back`.
+    `syntax_error` is set if the change left the configuration with content that does not parse.
+
+    A rollout is a new revision of a `workload`, such as `deployment/orders`. `name` is its service,
+    and `action` is `rolled_out`, `restarted`, or `rollout_undone`. Only the images that differ are listed.
+
+    For a service, `action` is `offline`, `online`, `split_changed`, `split_removed`, `pods_failing`, or the
+    reason of an event, and `instance` is the key of the affected instance.
     """
 
     at: float
@@ -36,6 +49,10 @@ class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):
     restored_version: int = 0
     gray: str = FORMAL
     instance: str = ""
+    syntax_error: str = ""
+    workload: str = ""
+    images: tuple[str, ...] = ()
+    previous_images: tuple[str, ...] = ()
 
     @property
     def config(self) -> ConfigKey:
@@ -68,7 +85,7 @@ class Timeline(msgspec.Struct, kw_only=True):
     """One page of the timeline, newest first. To fetch the next page, pass `next` as `until`.
 
     `next` is empty on the last page. `silent_replicas` lists the replicas that did not respond when asked
-    which configurations the selected service uses.
+    about rollouts, or about the configurations that the selected service uses.
     """
 
     rows: list[TimelineRow] = []
@@ -78,25 +95,34 @@ class Timeline(msgspec.Struct, kw_only=True):
 
 
 class Suspect(msgspec.Struct, kw_only=True):
-    """A change to a configuration that a service's instances were watching shortly before its outage.
+    """A rollout or a configuration change that may have made a service fail.
 
-    `previous_version` is the version to roll back to, or 0 if there is none. `is_current` is false if the
-    configuration has changed again since, and `is_undone` is true if it has its earlier content again.
+    For a configuration, `previous_version` is the version to roll back to, or 0 if there is no safe one. If
+    `managed_by` names a ConfigMap or a bridge, the content must be restored there. For a rollout, `command`
+    undoes it, and is empty if no earlier revision is known to have worked.
+
+    `is_current` is false if another change has followed, and `is_undone` is true if the change was rolled
+    back. `reached_healthy` is true if the change also reached a service that is still healthy.
     """
 
     change: TimelineEntry
     previous_version: int
     is_current: bool
     is_undone: bool
+    reached_healthy: bool = False
+    managed_by: str = ""
+    command: str = ""
 
 
 class Suspects(msgspec.Struct, kw_only=True):
-    """The changes in the 30 minutes before an outage, newest first. They are leads, not proven causes.
+    """The changes that may have caused a `failure`, most likely first. They are leads, not proven causes.
 
-    The list is empty if the service is not down. It can lack changes from before `recorded_since`, which is
-    usually the last restart, and changes whose clients were connected to one of the `silent_replicas`.
+    The list has at most one entry for each configuration and workload, and is empty if the service is not
+    failing. It can lack changes from before `recorded_since`, which is usually the last restart, and changes
+    whose clients were connected to one of the `silent_replicas`.
     """
 
     suspects: list[Suspect] = []
     recorded_since: float = 0.0
     silent_replicas: list[int] = []
+    failure: Failure | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
@@ -11,7 +11,12 @@ from rollbook.model.configs import compute_md5
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook.model.config_responses import ConfigInfo
+
+class PastVersion(Protocol):
+    @property
+    def md5(self) -> str: ...
+    @property
+    def is_fix(self) -> bool: ...
 
 
 class Precedent(enum.Enum):
@@ -69,7 +74,7 @@ def find_syntax_error(data_id: str, type_: str, content: bytes, previous: bytes,
     return f"{data_id} is not valid {type_} at line {findings[0].line}, column {findings[0].column}"
 
 
-def find_precedent(md5: str, history: Sequence[ConfigInfo]) -> Precedent:
+def find_precedent(md5: str, history: Sequence[PastVersion]) -> Precedent:
     """Look up content in ``history``, which lists the newest version first."""
     path: dict[str, None] = {}
     for version in reversed(history):

@@ -31,6 +31,7 @@ from rollbook_operator.core import desired_state, pod_annotations
 from rollbook_operator.core.desired_state import PodState, diff_entries
 from rollbook_operator.core.excluded_pods import explain_incomplete_exclusion
 from rollbook_operator.core.pod_annotations import list_webhook_warnings
+from rollbook_operator.core.pod_details import MAX_START_TIME, read_pod_details
 from rollbook_operator.core.pod_entries import sidecar_services
 from rollbook_operator.core.pod_report_builder import has_lost_readiness, read_timestamp
 from rollbook_operator.kube_clients.event_recorder import (
@@ -74,9 +75,6 @@ TERMINAL_CODES: Final = frozenset({"pod_terminating", "pod_gone"})
 
 K = TypeVar("K")
 V = TypeVar("V")
-
-MAX_START_TIME: Final = 600.0
-"""Seconds after which a starting pod is considered stuck, like a Deployment's default progress deadline."""
 
 
 class RegistryWriter(Protocol):
@@ -418,9 +416,13 @@ class PodController:
         self._report_incomplete_exclusion(observed.pod, known, desired)
         known.starting_since = _read_starting_time(observed.pod)
         # A rollout needs the health of every pod that can read configurations, even if it has no instances.
-        changes.health[uid] = _read_health(observed.pod) if desired.uses_rollbook else None
+        changes.health[uid] = self._describe_health(observed.pod) if desired.uses_rollbook else None
         if not desired.uses_rollbook:
             del self.pods[uid]
+
+    def _describe_health(self, pod: Mapping[str, Any]) -> PodHealth:
+        namespace = self._namespace_rules.default_registry_namespace(pod["metadata"]["namespace"])
+        return msgspec.structs.replace(_read_health(pod), details=read_pod_details(pod, namespace))
 
     def _report_injection_problems(
         self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from rollbook_registry.api.http.accounts.roles import RolesApi
 from rollbook_registry.api.http.accounts.user_sessions import UserSessionsApi
 from rollbook_registry.api.http.accounts.users import UsersApi
+from rollbook_registry.api.http.configs.broken_configs import make_broken_configs_route
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
 from rollbook_registry.api.http.configs.proposals import ProposalsApi
@@ -70,8 +71,9 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
         *ConfigVersionsApi(parts.configs).routes(),
         *ProposalsApi(parts.configs).routes(),
         *RolloutsApi(parts.configs).routes(),
+        make_broken_configs_route(parts.configs),
         *ConfigClientsApi(parts.configs, parts.registry, parts.usage, replication).routes(),
-        *TimelineApi(_make_timeline_reader(parts, replication), parts.registry).routes(),
+        *TimelineApi(_make_timeline_reader(parts, replication)).routes(),
         *DiagnosticsApi(
             parts.api,
             replication,

@@ -203,8 +203,10 @@ class RegistryServer(RegistryComponents):
         if not self.configs.access.is_open:
             self._start_task(self.revocations.run_checks(), "revocations")
         self._start_task(self.configs.writer.run_cleanup(), "configuration clean-up")
+        self._start_task(self.configs.broken.run_checks(), "syntax checks")
         self._start_task(self.usage.record_changes(), "usage")
         self._start_task(self.usage.record_new_listeners(), "usage of new listeners")
+        self._start_task(self.usage.track_workloads(), "workloads")
         if self.backups is not None:
             self._start_task(self.backups.run(), "backups")
 

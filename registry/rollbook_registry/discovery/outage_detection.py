@@ -175,6 +175,9 @@ class OutageTracker:
             if namespace in {"", key.namespace} and not self.is_known(key) and can_read(key)
         ][:MAX_UNREGISTERED]
 
+    def is_dismissed(self, key: ServiceKey) -> bool:
+        return key in self._records and self._records[key].is_dismissed
+
     def is_known(self, key: ServiceKey) -> bool:
         return key in self._records or self._services.get(key) is not None or key in self._history
 

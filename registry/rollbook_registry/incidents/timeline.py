@@ -1,4 +1,4 @@
-"""Merges the histories of configurations and the events of services into one timeline.
+"""Merges the histories of configurations, the events of services, and rollouts into one timeline.
 
 There is no separate store. Each page scans the existing histories in small steps, keeps the newest entries,
 and groups them into bursts. Retention differs by history, so each page reports how far back each one goes.
@@ -6,9 +6,7 @@ and groups them into bursts. Retention differs by history, so each page reports 
 
 from __future__ import annotations
 
-import contextlib
 import heapq
-import itertools
 import math
 import time
 from collections import Counter
@@ -17,11 +15,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.errors import Problem
 from rollbook_common.api.timeline import (
     CONFIG,
+    ROLLOUT,
     SERVICE,
     SUSPECT_SECONDS,
     Horizon,
-    Suspect,
-    Suspects,
     Timeline,
     TimelineEntry,
     TimelineRow,
@@ -31,23 +28,27 @@ from rollbook_registry.auth.audit import can_see_authors
 from rollbook_registry.auth.core.identity import format_author
 from rollbook_registry.configs.core.history_retention import MIN_HISTORY_AGE
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.incidents.suspects import SuspectFinder
+from rollbook_registry.incidents.timeline_entries import (
+    describe_change,
+    describe_event,
+    describe_workload_event,
+)
+from rollbook_registry.incidents.usage import merge_periods
 from rollbook_registry.naming.model.events import EventReason
-from rollbook_registry.naming.reports.event_history import ADDRESS_AUTHOR_PREFIX, MAX_EVENTS_PER_SERVICE
+from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE
 from rollbook_registry.replication.client_reports import UsageQuestion
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Sequence
+    from collections.abc import Hashable, Sequence
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.api.outages import Outage
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.incidents.usage import ServiceUsage
     from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.naming.reports.event_history import PastEvent
     from rollbook_registry.replication.client_reports import ReachedService
     from rollbook_registry.replication.replicator import Replication
 
@@ -55,20 +56,12 @@ MAX_ENTRIES: Final = 1000
 """The maximum number of entries on one page. A longer burst continues on the next page."""
 MAX_BURST_ENTRIES: Final = 20_000
 MAX_HORIZONS: Final = 20
-MAX_SUSPECTS: Final = 100
 
 BURST_GAP: Final = 120.0
 """The longest pause within a burst, in seconds. A rollout pauses while each application starts."""
 UNEXPLAINED_BURST_GAP: Final = 5.0
 """The longest pause between publishes without a note. It is short, so that only scripted ones are grouped."""
 
-_ACTIONS: Final = {
-    "instance.offline": "offline",
-    "instance.online": "online",
-    "split.set": "split_changed",
-    "split.clear": "split_removed",
-}
-"""Maps audit actions to timeline actions, where they are more specific than the reason of the event."""
 _ROLLOUT_ACTIONS: Final = frozenset(
     reason.value
     for reason in (
@@ -99,6 +92,10 @@ class TimelineFilter(NamedTuple):
     since: float = 0.0
     until: float = math.inf
     only_recent: bool = False
+    kind: str = ""
+
+    def selects_service(self, service: ServiceKey) -> bool:
+        return self.namespace in {"", service.namespace} and self.service in {"", service.name}
 
 
 class _Newest:
@@ -115,7 +112,7 @@ class _Newest:
         return self.floor <= at < self._wanted.until
 
     def add(self, entry: TimelineEntry) -> None:
-        if self._author in {"", entry.author.lower()}:
+        if self._author in {"", entry.author.lower()} and self._wanted.kind in {"", entry.kind}:
             self._count += 1
             heapq.heappush(self._heap, (entry.at, self._count, entry))
             if len(self._heap) > self._limit:
@@ -139,6 +136,7 @@ class TimelineReader:
         self._configs = configs
         self._usage = usage
         self._replication = replication
+        self.suspects = SuspectFinder(registry, configs, usage, replication)
 
     async def read_timeline(
         self, viewer: ClientIdentity, can_read: ServiceFilter, wanted: TimelineFilter, *, limit: int
@@ -146,13 +144,20 @@ class TimelineReader:
         """Return up to ``limit`` rows of what the viewer can read."""
         newest, timeline = _Newest(wanted, MAX_ENTRIES), Timeline()
         horizons = await self._add_events(newest, wanted, can_read, with_authors=can_see_authors(viewer))
-        if self._configs.enabled:
+        question = UsageQuestion(reached=[wanted.service] if wanted.service else [], workloads=True)
+        usage = await self._usage.ask_replicas(self._replication, question)
+        timeline.silent_replicas = usage.silent_replicas
+        horizons[0] = Horizon(kind=SERVICE, since=max(horizons[0].since, usage.workloads.events_since))
+        for event in usage.workloads.events:
+            service = next(
+                (key for key in event.services if wanted.selects_service(key) and can_read(key)), None
+            )
+            if service is not None and newest.covers(event.at):
+                newest.add(describe_workload_event(event, service))
+        if self._configs.enabled and wanted.kind in {"", CONFIG}:
             since, reached = time.time() - MIN_HISTORY_AGE, None
             if wanted.service:
-                usage = await self._usage.ask_replicas(
-                    self._replication, UsageQuestion(reached=[wanted.service])
-                )
-                since, timeline.silent_replicas = usage.recorded_since, usage.silent_replicas
+                since = usage.recorded_since
                 reached = [r for r in usage.reached if wanted.namespace in {"", r.service.namespace}]
                 reached = [r for r in reached if can_read(r.service)]
             try:
@@ -182,15 +187,11 @@ class TimelineReader:
         events = read(with_authors=with_authors)
         async for event in paced(list(events) if wanted.only_recent else events):
             service = event.service
-            if (
-                wanted.namespace in {"", service.namespace}
-                and wanted.service in {"", service.name}
-                and can_read(service)
-            ):
+            if wanted.selects_service(service) and can_read(service):
                 counts[service] += 1
                 oldest[service] = min(event.at, oldest.get(service, math.inf))
                 if newest.covers(event.at) and event.at >= history.started_at:
-                    newest.add(_describe_event(event))
+                    newest.add(describe_event(event))
         full = [service for service, count in counts.items() if count >= MAX_EVENTS_PER_SERVICE]
         return [
             Horizon(kind=SERVICE, since=history.find_horizon(of_recent=wanted.only_recent)),
@@ -209,7 +210,7 @@ class TimelineReader:
         reached: list[ReachedService] | None,
     ) -> list[Horizon]:
         catalog, horizons = self._configs.catalog, []
-        periods = _merge_periods(reached or ())
+        periods = merge_periods(reached or ())
         # Newer configurations tend to come last, so starting there raises the floor early.
         async for key in paced(reversed(catalog.list_keys() if reached is None else list(periods))):
             if reached is None and wanted.namespace not in {"", key.namespace}:
@@ -223,30 +224,8 @@ class TimelineReader:
                     horizons.append(Horizon(kind=CONFIG, since=versions[-1].changed_at, name=key.data_id))
                 for version in versions:
                     if newest.covers(version.changed_at) and first <= version.changed_at <= last:
-                        newest.add(self._describe_change(VersionKey(key, gray), version, viewer))
+                        newest.add(describe_change(self._configs, VersionKey(key, gray), version, viewer))
         return horizons
-
-    def _describe_change(
-        self, key: VersionKey, record: ConfigRecord, viewer: ClientIdentity
-    ) -> TimelineEntry:
-        shown = self._configs.present_record(record, viewer)
-        return TimelineEntry(
-            at=record.changed_at,
-            kind=CONFIG,
-            namespace=key.config.namespace,
-            group=key.config.group,
-            name=key.config.data_id,
-            action="deleted"
-            if record.is_deleted
-            else "rolled_back"
-            if record.restored_version
-            else "published",
-            author=record.source or format_author(shown.changed_by) or shown.changed_ip,
-            note=record.note,
-            version=record.version,
-            restored_version=record.restored_version,
-            gray=key.gray,
-        )
 
     async def find_burst(
         self, viewer: ClientIdentity, key: ConfigKey, version: int, namespace: str
@@ -257,56 +236,11 @@ class TimelineReader:
         record = next((each for each in versions if each is not None and each.version == version), None)
         if record is None:
             return []
-        member = self._describe_change(VersionKey(key), record, viewer)
+        member = describe_change(self._configs, VersionKey(key), record, viewer)
         wanted = TimelineFilter(namespace, author=member.author, until=member.at + SUSPECT_SECONDS)
         await self._add_changes(newest := _Newest(wanted, MAX_BURST_ENTRIES), viewer, wanted, None)
         rows, _ = group_bursts(newest.list_entries()[0], MAX_BURST_ENTRIES)
         return next((row.entries for row in rows if member in row.entries), [])
-
-    async def find_suspects(
-        self, viewer: ClientIdentity, outages: Sequence[Outage]
-    ) -> dict[ServiceKey, Suspects]:
-        """Return the configuration changes that reached each service shortly before it went down."""
-        if not outages or not self._configs.enabled:
-            return {}
-        question = UsageQuestion(reached=[outage.service for outage in outages])
-        usage, found = await self._usage.ask_replicas(self._replication, question), {}
-        for outage in outages:
-            suspects = []
-            async for key, (first, last) in paced(
-                _merge_periods(r for r in usage.reached if r.service == outage.key).items()
-            ):
-                period = max(first, outage.since - SUSPECT_SECONDS), min(last, outage.since)
-                with contextlib.suppress(Problem):  # The records may be being reloaded.
-                    suspects += self._list_suspects(viewer, key, *period)
-            found[outage.key] = Suspects(
-                suspects=heapq.nlargest(MAX_SUSPECTS, suspects, key=lambda suspect: suspect.change.at),
-                recorded_since=usage.recorded_since,
-                silent_replicas=usage.silent_replicas,
-            )
-        return found
-
-    def _list_suspects(
-        self, viewer: ClientIdentity, key: ConfigKey, first: float, last: float
-    ) -> list[Suspect]:
-        """Return the changes in a period to the regular version and to the gray releases."""
-        catalog = self._configs.catalog
-        suspects: list[Suspect] = []
-        for gray, record in catalog.list_records(key) if self._configs.access.can_read(viewer, key) else ():
-            versions = [record, *catalog.history(VersionKey(key, gray))]
-            for version, previous in itertools.zip_longest(versions, versions[1:]):
-                if first <= version.changed_at <= last and len(suspects) < MAX_SUSPECTS:
-                    is_undone = previous is not None and previous.md5 == record.md5 != version.md5
-                    can_restore = gray == FORMAL and previous is not None and not previous.is_deleted
-                    suspects.append(
-                        Suspect(
-                            change=self._describe_change(VersionKey(key, gray), version, viewer),
-                            previous_version=previous.version if can_restore else 0,
-                            is_current=version is record,
-                            is_undone=is_undone,
-                        )
-                    )
-        return suspects
 
 
 def group_bursts(entries: Sequence[TimelineEntry], limit: int) -> tuple[list[TimelineRow], int]:
@@ -316,6 +250,8 @@ def group_bursts(entries: Sequence[TimelineEntry], limit: int) -> tuple[list[Tim
     for used, entry in enumerate(entries):
         if entry.kind == CONFIG:
             burst: Hashable = (entry.author, entry.action, entry.note, entry.gray == FORMAL)
+        elif entry.kind == ROLLOUT:
+            burst = entry
         else:
             burst = (
                 entry.service,
@@ -336,25 +272,3 @@ def group_bursts(entries: Sequence[TimelineEntry], limit: int) -> tuple[list[Tim
         row.entries.append(entry)
         row.actions[entry.action] = row.actions.get(entry.action, 0) + 1
     return rows, len(entries)
-
-
-def _merge_periods(reached: Iterable[ReachedService]) -> dict[ConfigKey, tuple[float, float]]:
-    periods: dict[ConfigKey, tuple[float, float]] = {}
-    for _, config, first, last in reached:
-        known_first, known_last = periods.get(config, (first, last))
-        periods[config] = min(first, known_first), max(last, known_last)
-    return periods
-
-
-def _describe_event(event: PastEvent) -> TimelineEntry:
-    namespace, group, name = event.service
-    return TimelineEntry(
-        at=event.at,
-        kind=SERVICE,
-        namespace=namespace,
-        group=group,
-        name=name,
-        action=_ACTIONS.get(event.action, event.reason.value),
-        author=event.by.removeprefix(ADDRESS_AUTHOR_PREFIX),
-        instance=event.key,
-    )

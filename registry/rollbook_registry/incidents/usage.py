@@ -1,4 +1,4 @@
-"""Relates services to the configurations that they watch and to the services that they call.
+"""Relates services to their workloads, the configurations that they watch, and the services that they call.
 
 When a configuration changes, the registry notes which services its listeners belong to. It cannot wait until
 someone asks, because a harmful change removes both the listeners and their instances. Each replica knows only
@@ -10,26 +10,32 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import msgspec
 
 from rollbook.model.configs import POD_ID_PREFIX
 from rollbook_common.api.timeline import SUSPECT_SECONDS
-from rollbook_common.program.pacing import paced, run_paced
-from rollbook_registry.naming.reports.client_health import ClientOrigin
+from rollbook_common.program.pacing import run_slice
+from rollbook_registry.discovery.outage_subscriber_counts import TICKS_PER_ROUND
+from rollbook_registry.incidents.core.workloads import WorkloadTracker
+from rollbook_registry.naming.reports.client_health import ClientOrigin, list_instances
 from rollbook_registry.naming.reports.client_services import ClientServices, index_remote_registrations
 from rollbook_registry.replication.client_reports import (
     REPLICA_TIMEOUT,
     ReachedService,
     UsageQuestion,
     UsageReport,
+    WorkloadReport,
     collect_reports,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener import ConfigListener
     from rollbook_registry.discovery.registry import Registry
@@ -46,14 +52,21 @@ MAX_CPU_SHARE: Final = 0.01
 _MAX_SCAN_INTERVAL: Final = 60.0
 _CHEAP_SCAN_SECONDS: Final = 0.002
 _MAX_NAMES: Final = 10
+_SETTLING_ROUNDS: Final = 3
+
+T = TypeVar("T")
 
 
 class ServiceUsage:
     def __init__(self, registry: Registry, configs: ConfigCenter) -> None:
         self._registry = registry
         self._configs = configs
-        self._reached: OrderedDict[tuple[ServiceKey, ConfigKey], tuple[float, float]] = OrderedDict()
-        """The times of the first and the last change that reached each service, least recent first."""
+        self._reached: OrderedDict[tuple[ServiceKey | str, ConfigKey], tuple[float, float]] = OrderedDict()
+        """The times of the first and the last change that reached each service, least recent first.
+
+        A pod that registers no service is recorded under its client ID.
+        """
+        self.workloads = WorkloadTracker(self._find_pod_services)
         self._recorded_since = time.time()
         self._pending: _Changes = {}
         self._has_pending = asyncio.Event()
@@ -87,29 +100,54 @@ class ServiceUsage:
     async def record_new_listeners(self) -> None:
         """Periodically record the applications that have started with a recently changed configuration."""
         while True:
-            began, oldest = time.thread_time(), time.time() - SUSPECT_SECONDS
-            changes: _Changes = {}
-            async for key in paced(list(self._recent)):
-                if (changed_at := self._find_change_time(key)) < oldest:
-                    self._recent.remove(key)
-                elif listeners := self._configs.subscriptions.listeners_of(key):
-                    changes[key] = changed_at, listeners
-            await self._record(changes)
-            cost = time.thread_time() - began
-            await asyncio.sleep(min(max(1.0, cost / MAX_CPU_SHARE), _MAX_SCAN_INTERVAL))
+            changes, first_pause = await _run_scan(self._list_recent_changes())
+            await asyncio.sleep(max(1.0, first_pause, await self._record(changes)))
 
-    async def _record(self, changes: _Changes) -> None:
-        if not changes or not len(self._registry.catalog.services):
-            return
+    async def track_workloads(self) -> None:
+        interval = TICKS_PER_ROUND * self._registry.settings.expiry_tick
+        while True:
+            pods = self._configs.pod_health.list_pods(settling_time=_SETTLING_ROUNDS * interval)
+            _, pause = await _run_scan(self.workloads.scan_pods(pods, time.time()))
+            await asyncio.sleep(max(interval, pause))
+
+    def _find_pod_services(self, uid: str) -> set[ServiceKey]:
+        catalog = self._registry.catalog
+        return {
+            one.service for one in list_instances(catalog, [uid, *catalog.groups.list_pod_endpoints(uid)])
+        }
+
+    def _list_recent_changes(self) -> Steps[_Changes]:
+        oldest = time.time() - SUSPECT_SECONDS
+        changes: _Changes = {}
+        for key in list(self._recent):
+            if (changed_at := self._find_change_time(key)) < oldest:
+                self._recent.remove(key)
+            elif listeners := self._configs.subscriptions.listeners_of(key):
+                changes[key] = changed_at, listeners
+            yield
+        return changes
+
+    async def _record(self, changes: _Changes) -> float:
+        """Record whom the changes have reached, and return the seconds to wait before repeating that."""
+        if not changes:
+            return 0.0
         await self.refresh_index()
-        lookup = ClientServices(self._registry.catalog, self._remote)
-        async for key, (first, listeners) in paced(changes.items()):
-            services: set[ServiceKey] = set()
-            async for listener in paced(listeners):
-                services |= _find_services(lookup, listener, key.data_id)
+        return (await _run_scan(self._record_in_steps(changes)))[1]
+
+    def _record_in_steps(self, changes: _Changes) -> Steps[None]:
+        catalog = self._registry.catalog
+        lookup = ClientServices(catalog, self._remote)
+        for key, (first, listeners) in changes.items():
+            users: set[ServiceKey | str] = set()
+            for listener in listeners:
+                if len(catalog.services) and (services := _find_services(lookup, listener, key.data_id)):
+                    users |= services
+                elif listener.client.id.startswith(POD_ID_PREFIX):
+                    users.add(listener.client.id)
+                yield
             last = self._find_change_time(key)
-            for service in services:
-                self._reached[service, key] = min(first, self._reached.pop((service, key), (first,))[0]), last
+            for user in users:
+                self._reached[user, key] = min(first, self._reached.pop((user, key), (first,))[0]), last
             while len(self._reached) > MAX_RELATIONS:
                 _, (_, forgotten_at) = self._reached.popitem(last=False)
                 self._recorded_since = max(self._recorded_since, forgotten_at)
@@ -117,11 +155,9 @@ class ServiceUsage:
     async def refresh_index(self) -> None:
         """Index the instances that were registered from another address. Expensive scans are rate-limited."""
         if (began := time.monotonic()) >= self._next_index_at:
-            cpu_before = time.thread_time()
-            self._remote = await run_paced(index_remote_registrations(self._registry.catalog))
-            cost = time.thread_time() - cpu_before
+            self._remote, pause = await _run_scan(index_remote_registrations(self._registry.catalog))
             # A scan of a few hundred instances is always repeated, so that its result is never outdated.
-            self._next_index_at = began + cost / MAX_CPU_SHARE if cost > _CHEAP_SCAN_SECONDS else 0.0
+            self._next_index_at = began + pause if pause > _CHEAP_SCAN_SECONDS / MAX_CPU_SHARE else 0.0
 
     def _list_services(self, listeners: Sequence[ConfigListener]) -> list[list[ServiceKey]]:
         lookup = ClientServices(self._registry.catalog, self._remote)
@@ -133,18 +169,34 @@ class ServiceUsage:
 
     def describe_usage(self, question: UsageQuestion) -> UsageReport:
         names, dependencies_of = set(question.reached), question.dependencies_of
+        configs, workloads = set(question.reached_by), WorkloadReport()
+        if question.workloads:
+            workloads = self.workloads.describe_workloads(self._registry.outages.find_outage)
         return UsageReport(
             reached=[
                 ReachedService(service, config, *times)
-                for (service, config), times in (self._reached.items() if names else ())
-                if service.name in names
+                for (service, config), times in (self._reached.items() if names or configs else ())
+                if not isinstance(service, str) and (service.name in names or config in configs)
             ],
+            pod_configs=self._list_pod_configs(question.pods) if question.pods else [],
+            workloads=workloads,
             recorded_since=self._recorded_since,
             dependencies=self._registry.subscriptions.list_dependencies(dependencies_of)
             if dependencies_of
             else [],
             watched=self._configs.subscriptions.list_watched_configs() if question.watched else [],
         )
+
+    def _list_pod_configs(self, uids: list[str]) -> list[tuple[str, ConfigKey]]:
+        """Return what the pods watch or have read. An application that crashes at startup only reads."""
+        subscriptions = self._configs.subscriptions
+        pods: dict[object, str] = {POD_ID_PREFIX + uid: uid for uid in uids}
+        found = {(pods[user], key) for user, key in self._reached if user in pods}
+        found.update((pods[client], key) for key, client in subscriptions.disconnects.reads if client in pods)
+        for listener in subscriptions.all_listeners():
+            if listener.client.id in pods:
+                found.update((pods[listener.client.id], key) for key in listener.configs)
+        return list(found)
 
     async def ask_replicas(self, replication: Replication | None, question: UsageQuestion) -> UsageReport:
         """Return the combined answer of all replicas."""
@@ -156,11 +208,50 @@ class ServiceUsage:
         answered = [report for report in reports.values() if report is not None]
         return UsageReport(
             reached=[each for report in answered for each in report.reached],
+            pod_configs=[each for report in answered for each in report.pod_configs],
+            workloads=_merge_workloads([report.workloads for report in answered]),
             recorded_since=max(report.recorded_since for report in answered),
             dependencies=[each for report in answered for each in report.dependencies],
             watched=[each for report in answered for each in report.watched],
             silent_replicas=sorted(ordinal for ordinal, report in reports.items() if report is None),
         )
+
+
+async def _run_scan(steps: Steps[T]) -> tuple[T, float]:
+    """Run a scan in time slices. Return its result, and the pause that keeps it within `MAX_CPU_SHARE`."""
+    results: list[T] = []
+
+    def keep_result() -> Steps[None]:
+        results.append((yield from steps))
+
+    scan, cost = keep_result(), 0.0
+    while True:
+        # Measure each slice separately, because other tasks use this thread between the slices.
+        began = time.thread_time()
+        is_finished = run_slice(scan)
+        cost += time.thread_time() - began
+        if is_finished:
+            return results[0], min(cost / MAX_CPU_SHARE, _MAX_SCAN_INTERVAL)
+        await asyncio.sleep(0)
+
+
+def _merge_workloads(reports: list[WorkloadReport]) -> WorkloadReport:
+    """Combine the current report with the events of the replicas to which the operator reported earlier."""
+    reports = sorted(reports, key=lambda report: report.is_current)
+    events = {(e.at, e.namespace, e.workload, e.revision, e.action): e for r in reports for e in r.events}
+    return msgspec.structs.replace(
+        reports[-1],
+        events=sorted(events.values(), key=lambda event: event.at),
+        events_since=max(report.events_since for report in reports),
+    )
+
+
+def merge_periods(reached: Iterable[ReachedService]) -> dict[ConfigKey, tuple[float, float]]:
+    periods: dict[ConfigKey, tuple[float, float]] = {}
+    for _, config, first, last in reached:
+        known_first, known_last = periods.get(config, (first, last))
+        periods[config] = min(first, known_first), max(last, known_last)
+    return periods
 
 
 def _find_services(lookup: ClientServices, listener: ConfigListener, *data_ids: str) -> set[ServiceKey]:

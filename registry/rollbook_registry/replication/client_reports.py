@@ -8,6 +8,7 @@ import msgspec
 
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.failures import FailingPod
 from rollbook_registry.configs.core.listener_reports import ListenedConfig
 from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
 
@@ -35,11 +36,14 @@ class ClientReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class UsageQuestion(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Selects the parts of a `UsageReport`. ``reached`` contains the names of services."""
+    """Selects the parts of a `UsageReport`. ``reached`` contains the names of services, and ``pods`` UIDs."""
 
     reached: list[str] = []
     dependencies_of: ServiceKey | None = None
     watched: bool = False
+    reached_by: list[ConfigKey] = []
+    pods: list[str] = []
+    workloads: bool = False
 
 
 class ReachedService(NamedTuple):
@@ -51,6 +55,43 @@ class ReachedService(NamedTuple):
     last: float
 
 
+class FailingWorkload(msgspec.Struct, frozen=True, kw_only=True):
+    """A workload that has ``count`` failing pods. `FailureTimes` explains the times."""
+
+    services: tuple[ServiceKey, ...]
+    since: float
+    latest: float
+    ready_at: float
+    created_at: float
+    count: int
+    pods: list[FailingPod]
+
+
+class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """A rollout, or the start of a failure. ``working_revision`` is the last revision that was healthy."""
+
+    at: float
+    action: str
+    services: tuple[ServiceKey, ...]
+    namespace: str
+    workload: str
+    revision: str
+    previous_revision: str
+    working_revision: str
+    images: tuple[str, ...]
+    previous_images: tuple[str, ...]
+
+
+class WorkloadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Only the replica that holds the operator's session ``is_current``. Others report only past events."""
+
+    is_current: bool = False
+    failing: list[FailingWorkload] = []
+    scaled_to_zero: list[ServiceKey] = []
+    events: list[WorkloadEvent] = []
+    events_since: float = 0.0
+
+
 class UsageReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The configurations and services that clients use. Only a combined report sets ``silent_replicas``."""
 
@@ -59,6 +100,8 @@ class UsageReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     dependencies: list[ServiceKey] = []
     watched: list[ConfigKey] = []
     silent_replicas: list[int] = []
+    pod_configs: list[tuple[str, ConfigKey]] = []
+    workloads: WorkloadReport = WorkloadReport()
 
 
 async def collect_reports(

@@ -1,17 +1,18 @@
-"""The routes of the timeline, and of the changes that may have caused an outage."""
+"""The routes of the timeline, the failing services, and the changes that may have caused a failure."""
 
 from __future__ import annotations
 
 import contextlib
 import math
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import bad_value
 from rollbook.phrases import Phrase
-from rollbook_common.api.timeline import Suspects, Timeline
+from rollbook_common.api.failures import FailureReport
+from rollbook_common.api.timeline import KINDS, Suspects, Timeline
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_registry.api.http.declarations import parameters
 from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route, RouteParameter
@@ -24,14 +25,13 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
-    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.incidents.timeline import TimelineReader
 
 _TIME_FORMS: Final = "an age such as `30m`, a time such as `2027-01-31T14:00+08:00`, or a Unix timestamp"
 
 
-def parse_time(name: str, text: str) -> float:
-    """Convert one of the `_TIME_FORMS` to a Unix time. A time without an offset is in UTC."""
+def parse_time(name: str, text: str, zone: tzinfo = UTC) -> float:
+    """Convert one of the `_TIME_FORMS` to a Unix time. A time without an offset is in ``zone``."""
     with contextlib.suppress(ValueError):
         if 1e9 <= float(text) < 1e10:  # noqa: PLR2004  # the years 2001 to 2286
             return float(text)
@@ -42,7 +42,7 @@ def parse_time(name: str, text: str) -> float:
             )
     with contextlib.suppress(ValueError, OverflowError):
         moment = datetime.fromisoformat(text)
-        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+        return moment.replace(tzinfo=moment.tzinfo or zone).timestamp()
     raise bad_value(name, text, Phrase("an age such as 30m, or a time such as 2027-01-31T14:00+08:00"))
 
 
@@ -63,6 +63,19 @@ def _make_text_parameter(name: str, description: str) -> RouteParameter[str]:
     )
 
 
+def _parse_kind(text: str) -> str:
+    if text.lower() not in {"", *KINDS}:
+        raise bad_value("kind", text, f"one of {', '.join(KINDS)}")
+    return text.lower()
+
+
+KIND: Final = RouteParameter(
+    name="kind",
+    description="Selects one kind of entry.",
+    schema={"type": "string", "enum": list(KINDS)},
+    parse_value=_parse_kind,
+    default="",
+)
 SINCE: Final = _make_time_parameter("since", "The start of the period.", 0.0)
 UNTIL: Final = _make_time_parameter("until", "The exclusive end of the period.", math.inf)
 SERVICE_NAME: Final = _make_text_parameter(
@@ -75,9 +88,8 @@ ROWS: Final = parameters.make_integer_parameter(
 
 
 class TimelineApi:
-    def __init__(self, reader: TimelineReader, registry: Registry) -> None:
+    def __init__(self, reader: TimelineReader) -> None:
         self._reader = reader
-        self._outages = registry.outages
 
     def routes(self) -> list[Route]:
         return [
@@ -85,36 +97,57 @@ class TimelineApi:
                 "GET",
                 "/timeline",
                 handler=self.read_timeline,
-                parameters=(parameters.NAMESPACE_FILTER, SERVICE_NAME, AUTHOR, SINCE, UNTIL, ROWS),
+                parameters=(parameters.NAMESPACE_FILTER, SERVICE_NAME, AUTHOR, KIND, SINCE, UNTIL, ROWS),
                 responses=(ResponseSpec(200, "One page of the timeline.", type=Timeline),),
+            ),
+            Route(
+                "GET",
+                "/failures",
+                handler=self.list_failures,
+                parameters=(parameters.NAMESPACE_FILTER,),
+                responses=(ResponseSpec(200, "The services that are failing.", type=FailureReport),),
             ),
             Route(
                 "GET",
                 "/services/{service}/suspects",
                 handler=self.list_suspects,
                 parameters=parameters.SERVICE_PARAMETERS,
-                responses=(ResponseSpec(200, "The changes that preceded the outage.", type=Suspects),),
+                responses=(ResponseSpec(200, "The changes that preceded the failure.", type=Suspects),),
             ),
         ]
 
     async def read_timeline(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """List configuration changes, instance events, overrides, and splits in one timeline.
+        """List configuration changes, rollouts, instance events, overrides, and splits in one timeline.
 
         The timeline contains only what the client can read. Related entries form one row.
         """
         viewer, can_read = await request.authenticate(), await find_service_filter(request)
         namespace = values[parameters.NAMESPACE_FILTER] or ""
-        wanted = TimelineFilter(namespace, values[SERVICE_NAME], values[AUTHOR], values[SINCE], values[UNTIL])
+        wanted = TimelineFilter(
+            namespace, values[SERVICE_NAME], values[AUTHOR], values[SINCE], values[UNTIL], kind=values[KIND]
+        )
         return make_json_response(
             await self._reader.read_timeline(viewer, can_read, wanted, limit=values[ROWS])
         )
 
+    async def list_failures(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the services that are failing.
+
+        A service is failing if its pods crash or do not become ready, or if it loses its healthy instances.
+        """
+        viewer, can_read = await request.authenticate(), await find_service_filter(request)
+        namespace = values[parameters.NAMESPACE_FILTER] or ""
+        report, _ = await self._reader.suspects.explain_failures(
+            viewer, can_read, namespace=namespace, limit=0
+        )
+        return make_json_response(report)
+
     async def list_suspects(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """List the configuration changes that reached a service shortly before it went down.
+        """List the rollouts and configuration changes that may have made a service fail.
 
         The list contains only the configurations that the client can read.
         """
-        key, viewer = parameters.build_service_key(values), await request.authenticate()
-        outage = self._outages.find_outage(key)
-        found = await self._reader.find_suspects(viewer, [outage] if outage is not None else [])
-        return make_json_response(found.get(key) or Suspects())
+        viewer, can_read = await request.authenticate(), await find_service_filter(request)
+        key = parameters.build_service_key(values)
+        report, found = await self._reader.suspects.explain_failures(viewer, can_read, service=key, limit=1)
+        return make_json_response(found.get(key) or Suspects(silent_replicas=report.silent_replicas))

@@ -41,6 +41,7 @@ class PodHealthTable:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._reporter: Reporter | None = None
+        self._reporting_since = 0.0
         self._pods: dict[str, PodHealth] = {}
         self._failed_at: dict[str, float] = {}
         self._terminated_at: dict[str, float] = {}
@@ -67,13 +68,25 @@ class PodHealthTable:
 
     def _reset(self, reporter: Reporter | None) -> None:
         self._reporter, self._pods, self._failed_at = reporter, {}, {}
+        self._reporting_since = self._clock()
+
+    def _is_current(self, now: float) -> bool:
+        return self._reporter is not None and now - self._reporter.last_message_at <= MAX_SILENCE
+
+    def list_pods(self, *, settling_time: float) -> list[PodHealth] | None:
+        """Return all pods, or ``None`` if the operator is silent or may not have sent all of them yet."""
+        now = self._clock()
+        if not self._is_current(now) or now - self._reporting_since < settling_time:
+            return None
+        return list(self._pods.values())
 
     def describe_pods(self, uids: Iterable[str]) -> PodHealthReport:
         now, report = self._clock(), PodHealthReport()
-        is_current = self._reporter is not None and now - self._reporter.last_message_at <= MAX_SILENCE
+        is_current = self._is_current(now)
         for uid in uids:
             if is_current and uid in self._pods:
-                report.pods[uid] = self._pods[uid]
+                # An older replica would reject a report that includes the details.
+                report.pods[uid] = msgspec.structs.replace(self._pods[uid], details=None)
             if uid in self._failed_at:
                 report.failed_ago[uid] = now - self._failed_at[uid]
             if uid in self._terminated_at:

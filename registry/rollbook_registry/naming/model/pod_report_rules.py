@@ -11,6 +11,7 @@ same address.
 
 from __future__ import annotations
 
+import math
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
@@ -22,6 +23,7 @@ from rollbook_common.kubernetes.pod_report_format import (
     OTHER_SERVERS_KEY,
     RELAY_DOWN,
     RELAY_KEY,
+    STARTED_KEY,
     STATE_KEY,
     ReportedState,
     get_reported_pod,
@@ -97,6 +99,13 @@ class NacosPod(msgspec.Struct, frozen=True):
     @property
     def created_at(self) -> int:
         return _get_creation_time(self.report)
+
+    @property
+    def started_at(self) -> float:
+        """When the application's container started, or infinity if it is not running."""
+        # An older operator reports only the time of the pod's creation.
+        times = self.report.entry.metadata.get(STARTED_KEY, str(self.created_at)).split(",")
+        return min((float(each) for each in times if each.isdecimal()), default=math.inf)
 
     @property
     def is_starting(self) -> bool:

@@ -126,6 +126,10 @@ def _summarize(
     return health
 
 
+def is_failure(event: PastEvent) -> bool:
+    return event.is_unhealthy or event.reason in _FAILURES
+
+
 def _read_events(batches: Iterable[Iterable[PastEvent]]) -> Steps[PastTrouble]:
     trouble, failures = PastTrouble(), []
     for events in batches:
@@ -135,7 +139,7 @@ def _read_events(batches: Iterable[Iterable[PastEvent]]) -> Steps[PastTrouble]:
                 addresses = trouble.terminated_addresses
                 addresses[key.ip] = max(event.at, addresses.get(key.ip, 0))
                 trouble.terminated_pods[key.owner] = event.at
-            elif event.is_unhealthy or event.reason in _FAILURES:
+            elif is_failure(event):
                 failures.append(event)
         yield
     for event in sorted(failures, key=lambda event: event.at):

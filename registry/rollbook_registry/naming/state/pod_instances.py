@@ -87,7 +87,7 @@ def find_unconnected_pods(
         if pod.uid in connected or RELAY_KEY not in pod.report.entry.metadata:
             continue
         is_running = not (pod.is_stopping or pod.report.silent)
-        is_due = since <= pod.created_at <= wall - CONNECTION_TIME
+        is_due = since <= pod.created_at and pod.started_at <= wall - CONNECTION_TIME
         if is_running and is_due and not groups.list_pod_endpoints(pod.uid):
             found[pod.uid] = ConnectionProblem(uid=pod.uid, pod=pod.full_name)
     return list(found.values())

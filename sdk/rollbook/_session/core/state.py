@@ -249,7 +249,9 @@ class SessionState:
                 self._outbox.events.append(events.Rebooted(frame.boot))
             self.boot = frame.boot
             self._pods.on_registry_restarted()
-        self._pods.on_attached(accepts_health=frame.accepts_pod_status)
+        self._pods.on_attached(
+            accepts_health=frame.accepts_pod_status, accepts_details=frame.accepts_pod_details
+        )
         self.registrations.on_attached(accepts_nodes=frame.accepts_nodes)
         self._send_pending_changes()
         self.registrations.repeat_removals()

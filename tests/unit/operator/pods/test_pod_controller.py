@@ -9,7 +9,6 @@ import pytest
 
 from rollbook.errors import Problem
 from rollbook.events import Confirmed, Rejected
-from rollbook.protocol import PodHealth
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
 from rollbook_operator.core import desired_state
@@ -63,7 +62,8 @@ async def test_the_health_of_a_pod_without_instances_is_reported_until_it_is_gon
     }
     rig.controller.observe_pod(at_version(consumer, 1))
     await rig.controller.wait_until_idle()
-    assert rig.registry.health == {"uid-a": PodHealth(uid="uid-a", ready=True, restarts=3)}
+    health = rig.registry.health["uid-a"]
+    assert (health.ready, health.restarts, health.details.name) == (True, 3, consumer["metadata"]["name"])
     rig.controller.observe_pod_deletion(consumer)
     await rig.controller.wait_until_idle()
     assert rig.registry.health == {"uid-a": None}

@@ -2,7 +2,6 @@
 
 import pytest
 
-from rollbook.protocol import PodHealth
 from rollbook_common.kubernetes.pod_report_format import STATE_KEY, is_pod_report
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
 
@@ -41,7 +40,7 @@ async def test_pod_is_unready_but_never_terminating_while_its_containers_restart
         ("Running", running, 1, True, False),
     ]:
         health = await observe(phase, state, restarts=restarts, ready=ready, restarting=restarting)
-        assert health == PodHealth(uid="uid-a", ready=ready, restarts=restarts)
+        assert (health.ready, health.restarts, health.terminating) == (ready, restarts, False)
     assert rig.registry.take() == [], "nothing is removed, closed, or fenced"
     assert rig.gates.opened == [], "the gate is still open"
 

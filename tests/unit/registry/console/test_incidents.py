@@ -127,7 +127,7 @@ async def test_every_gap_in_the_history_is_marked(start):
     assert (await read_timeline(registry))["horizons"][0]["since"] >= horizons[2]["since"]
     async with visitor(registry) as ann:
         page = await ann.open(f"/console/timeline?until={horizons[2]['since']}")
-    assert page.index("splits go back only to") < page.index("old.yml")
+    assert page.index("splits go back only to") < page.index(">old.yml</a>")
 
 
 async def test_the_timeline_respects_permissions_and_has_one_name_for_each_author(start):
@@ -163,7 +163,7 @@ async def test_suspects_are_found_through_other_replicas_after_the_instances_hav
             assert re.findall(r'name="config" value="[^"]*/(\w+)', page) == ["orders", "unused"]
 
 
-async def test_every_recent_change_is_a_suspect_even_if_the_instance_started_later(registry, ann):
+async def test_a_recent_change_is_a_suspect_even_if_the_instance_started_later(registry, ann):
     async def list_suspects():
         found = (await registry.request("GET", "/services/orders/suspects?namespace=prod"))[1]["suspects"]
         return [(each["change"]["version"], each["previous_version"], each["is_undone"]) for each in found]
@@ -178,9 +178,9 @@ async def test_every_recent_change_is_a_suspect_even_if_the_instance_started_lat
             )
             await put(registry, "common.yml", "size: -1")
         await until(lambda: registry.server.registry.outages.find_outage(ORDERS))
-        assert await list_suspects() == [(3, 2, False), (2, 1, False)]
+        assert await list_suspects() == [(3, 2, False)]
         await put(registry, "common.yml", "size: 20")
-        assert await list_suspects() == [(3, 2, False), (2, 1, True)]
+        assert await list_suspects() == [(3, 0, True)]
         assert "already rolled back" in await ann.open(f"{SERVICES}/orders")
 
 

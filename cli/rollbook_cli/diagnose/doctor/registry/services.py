@@ -1,4 +1,4 @@
-"""The checks of ``rollbook doctor`` for services that are down or were never registered."""
+"""The checks of ``rollbook doctor`` for services that are down, are failing, or were never registered."""
 
 from __future__ import annotations
 
@@ -7,18 +7,25 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rollbook.net.http_client import make_scope_query, service_url_path
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
-from rollbook_cli.diagnose.doctor.findings import MAX_LISTED, Finding
+from rollbook_cli.diagnose.doctor.findings import MAX_LISTED, Finding, describe_silent_replicas
+from rollbook_common.api.failures import POD_PROBLEMS, Failure, FailureReport
 from rollbook_common.api.outages import OutageReport
+from rollbook_common.api.timeline import Suspects
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Iterator
+
+    from rollbook.model.identifiers import ServiceKey
 
 
 async def check_outages(api: ApiClient) -> AsyncIterator[Finding]:
     """Report outages as warnings, because the exit status says whether the registry itself is usable."""
     try:
         report = await api.fetch_json("/outages", OutageReport, scoped=False)
+        failing = await _fetch_failures(api)
+        leads = {each.key: await _fetch_leads(api, each) for each in failing.failures[:MAX_LISTED]}
     except click.ClickException as error:
         if not (isinstance(error, RefusedError) and error.code == "not_found"):  # an older registry
             yield Finding("warning", "services", f"could not be checked: {error.message}")
@@ -26,13 +33,58 @@ async def check_outages(api: ApiClient) -> AsyncIterator[Finding]:
     for outage in report.outages[:MAX_LISTED]:
         service = shlex.join([outage.service, "--namespace", outage.namespace, "--group", outage.group])
         advice = f"Run `rollbook describe {service}` for details, or `rollbook dismiss` if this is expected."
-        yield Finding("warning", f"service {outage.key}", f"down: {outage.because}", advice)
+        detail = f"down: {outage.because}{leads.get(outage.key, '')}"
+        yield Finding("warning", f"service {outage.key}", detail, advice)
     if (more := len(report.outages) - MAX_LISTED) > 0:
         yield Finding("warning", "services", f"{more} more down", "Run `rollbook top` to list them all.")
-    if not report.outages:
+    for finding in _describe_failures(failing, report, leads):
+        yield finding
+    if not report.outages and not failing.failures:
         detail = "no outages so far, but the initial sync is still in progress"
         yield Finding("ok", "services", "no service is down" if report.settled else detail)
     if report.unregistered:
         names = ", ".join(str(service.key) for service in report.unregistered[:MAX_LISTED])
         advice = "If clients need these services, check that they are running and that the names match."
         yield Finding("warning", "subscriptions", f"subscribed to but not registered: {names}", advice)
+
+
+async def _fetch_failures(api: ApiClient) -> FailureReport:
+    try:
+        return await api.fetch_json("/failures", FailureReport, scoped=False)
+    except RefusedError as error:
+        if error.code != "not_found":  # Older registries do not have this route.
+            raise
+        return FailureReport()
+
+
+async def _fetch_leads(api: ApiClient, failure: Failure) -> str:
+    """Name a failing pod and the most likely change, as clauses to append to a finding."""
+    path = f"{service_url_path(failure.service)}/suspects"
+    found = await api.get(path, Suspects, make_scope_query(failure.key))
+    text = ""
+    for pod in failure.pods[:1]:
+        text += f"; pod {pod.namespace}/{pod.name} {POD_PROBLEMS.get(pod.problem, pod.problem)}"
+    for suspect in found.suspects[:1]:
+        change = suspect.change
+        name = f"a rollout of {change.workload}" if change.workload else f"a change to {change.name}"
+        text += f"; the main suspect is {name}"
+        if suspect.is_undone:
+            text += ", which has been rolled back"
+    return text
+
+
+def _describe_failures(
+    report: FailureReport, outages: OutageReport, leads: dict[ServiceKey, str]
+) -> Iterator[Finding]:
+    down = {outage.key for outage in outages.outages}
+    failures = [failure for failure in report.failures if failure.key not in down]
+    for failure in failures[:MAX_LISTED]:
+        service = shlex.join([failure.service, "--namespace", failure.namespace, "--group", failure.group])
+        detail = f"failing: {failure.because}{leads.get(failure.key, '')}"
+        yield Finding(
+            "warning", f"service {failure.key}", detail, f"Run `rollbook describe {service}` for details."
+        )
+    if (more := len(failures) - MAX_LISTED) > 0:
+        yield Finding("warning", "services", f"{more} more failing", "The console's overview lists them.")
+    if report.silent_replicas and not report.includes_pods:
+        yield describe_silent_replicas("failing pods", report.silent_replicas)

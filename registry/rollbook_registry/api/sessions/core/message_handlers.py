@@ -515,6 +515,7 @@ class RegistrySession:
                 accepts_nodes=True,
                 accepts_failures=True,
                 accepts_pod_status=operator,
+                accepts_pod_details=operator,
             )
         )
 

@@ -1,0 +1,209 @@
+"""Failing services and their suspects, as the API reports them."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from types import SimpleNamespace
+
+import pytest
+from tests.support.console.incident import COMMON, ORDERS, SETTINGS, put, run_application
+from tests.support.registry.replicas import replicas
+from tests.support.registry.workloads import make_pod, read_health, report_pods
+from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.timeouts import until
+
+from rollbook import protocol
+from rollbook._session.core.state import SessionState
+from rollbook.model.configs import make_config_key
+from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
+from rollbook_registry.incidents import usage
+from rollbook_registry.replication.client_reports import UsageQuestion
+
+pytestmark = pytest.mark.slow
+
+CRASHING = "CrashLoopBackOff"
+UNDO = "kubectl rollout undo deployment/orders -n shop"
+
+
+@pytest.fixture
+async def registry(start):
+    registry = await start(**SETTINGS, expiry_tick=0.02)
+    registry.server.registry.complete_initial_sync()
+    return registry
+
+
+@pytest.fixture
+async def pods(registry):
+    async with report_pods(registry) as cluster:
+        yield cluster
+
+
+async def get(registry, path):
+    status, body, _ = await registry.request("GET", path)
+    assert status == 200, body
+    return body
+
+
+async def list_failing(registry):
+    return [failure["service"] for failure in (await get(registry, "/failures"))["failures"]]
+
+
+async def list_suspects(registry, service="orders"):
+    found = await get(registry, f"/services/{service}/suspects?namespace=prod")
+    return [(s["change"]["name"], s["command"] or s["previous_version"]) for s in found["suspects"]]
+
+
+async def list_rollouts(registry):
+    rows = (await get(registry, "/timeline?kind=rollout"))["rows"]
+    return sorted(entry["action"] for row in rows for entry in row["entries"])
+
+
+async def read_at_startup(registry, uid, data_id):
+    client = ANY_CLIENT._replace(id=f"pod:{uid}", started_at=1.0)
+    await registry.server.configs.read_config(make_config_key(data_id, namespace="prod"), client)
+
+
+async def wait_until_reached(registry, service, count):
+    question = UsageQuestion(reached=[service])
+    await until(lambda: len(registry.server.usage.describe_usage(question).reached) == count)
+
+
+async def test_a_restart_that_crashes_is_blamed_on_the_configuration_through_any_replica(tmp_path):
+    async with (
+        serve_scripted_etcd() as (_, url),
+        replicas(tmp_path, etcd_endpoints=(url,), **SETTINGS) as group,
+    ):
+        first, second, third = await group.ready()
+        async with report_pods(first) as pods:
+            await pods.run_pod("orders", services=["orders"], age=600)
+            for size in (10, "ten"):
+                await put(third, "orders.yml", f"pool: {size}")
+            uid = await pods.run_pod("orders", "bbb", state=CRASHING)
+            await read_at_startup(second, uid, "orders.yml")
+            (failure,) = (await get(third, "/failures"))["failures"]
+            assert [(pod["name"], pod["detail"]) for pod in failure["pods"]] == [(uid, "exit code 1")]
+            assert await list_suspects(third) == [("orders.yml", 1)]
+            assert await list_rollouts(third) == ["restarted"]
+            assert (await get(third, "/outages"))["outages"] == []
+            assert first.server.configs.pod_health.describe_pods([uid]).pods[uid].details is None
+
+
+@pytest.mark.parametrize("state", [CRASHING, "ImagePullBackOff"])
+async def test_a_bad_image_comes_before_an_earlier_change(registry, pods, state):
+    await pods.run_pod("orders", services=["orders"], age=600)
+    for level in ("info", "debug"):
+        await put(registry, "orders.yml", f"level: {level}")
+    uid = await pods.run_pod("orders", "bbb", image="app:2", state=state)
+    await read_at_startup(registry, uid, "orders.yml")
+    assert await list_suspects(registry) == [("orders", UNDO), ("orders.yml", 1)]
+    await pods.run_pod("orders", services=["orders"], number=1)
+    assert await list_rollouts(registry) == ["rolled_out"], "a new pod of the old revision is not an undo"
+    await pods.delete_pod(uid)
+    assert await list_failing(registry) == []
+    assert await list_rollouts(registry) == ["rolled_out", "rollout_undone"]
+
+
+@pytest.mark.parametrize("second_image", ["app:2", "app:3"])
+async def test_the_undo_skips_a_revision_that_also_failed(registry, pods, second_image):
+    await pods.run_pod("orders", services=["orders"], age=600)
+    failed = await pods.run_pod("orders", "bbb", image="app:2", state=CRASHING, age=60)
+    await pods.run_pod("orders", "ccc", image=second_image, state=CRASHING)
+    await pods.delete_pod(failed)
+    ((_, command),) = await list_suspects(registry)
+    assert command.startswith(f"{UNDO} --to-revision=$(kubectl get replicaset/orders-aaa -n shop ")
+
+
+async def test_a_workload_keeps_its_services_after_its_old_pods_are_gone(registry, pods):
+    await pods.delete_pod(await pods.run_pod("backend", services=["orders", "providers:Orders::"], age=600))
+    await pods.run_pod("backend", "bbb", image="app:2", state=CRASHING)
+    assert await list_failing(registry) == ["orders"]
+    assert len(await list_suspects(registry, "providers:Orders::")) == 1
+
+
+async def test_a_worker_without_a_service_is_reported_under_its_own_name(registry, pods):
+    uid = await pods.run_pod("worker", age=600)
+    for size in (10, 0):
+        await put(registry, "worker.yml", f"threads: {size}")
+    await read_at_startup(registry, uid, "worker.yml")
+    await pods.run_pod("worker", age=600, state=CRASHING)
+    assert await list_suspects(registry, "worker") == [("worker.yml", 1)]
+
+
+async def test_neither_a_scale_to_zero_nor_an_ordinary_start_is_a_failure(registry, pods):
+    uid = await pods.run_pod("orders", services=["orders"], age=600)
+    async with run_application(registry, "gateway", calls=["orders"]):
+        await pods.delete_pod(uid)
+        await until(lambda: registry.server.registry.outages.find_outage(ORDERS))
+        assert await list_failing(registry) == []
+    await until(lambda: not registry.server.registry.outages.find_outage(ORDERS))
+    await pods.run_pod("orders", services=["orders"], state="starting", number=1)
+    assert (await list_failing(registry), await list_rollouts(registry)) == ([], [])
+    await pods.run_pod("orders", services=["orders"], state="starting", number=1, age=200)
+    assert await list_failing(registry) == ["orders"]
+
+
+async def test_a_service_without_callers_fails_when_it_loses_its_healthy_instances(registry):
+    path = "/nacos/v1/ns/instance?namespaceId=prod&serviceName=legacy&ip=127.0.0.9&port=80"
+    await registry.exchange("POST", f"{path}&metadata=preserved.heart.beat.timeout%3D1000")
+    service = registry.catalog.get_service(ORDERS._replace(name="legacy"))
+    await until(lambda: not service.healthy)
+    assert await list_failing(registry) == ["legacy"]
+    assert (await get(registry, "/outages"))["outages"] == []
+
+
+@pytest.mark.parametrize(
+    ("common", "expected"),
+    [
+        ("harmless: true", [("orders.yml", 3), ("common.yml", 1)]),
+        ("pool:\n\tsize: 1", [("common.yml", 1), ("orders.yml", 3)]),
+    ],
+)
+async def test_each_configuration_has_one_rollback_and_shared_changes_come_last(registry, common, expected):
+    await put(registry, "orders.yml", "pool: 10")
+    await put(registry, "common.yml", COMMON)
+    async with run_application(registry, "gateway", calls=["orders"]):
+        async with run_application(registry, "orders"):
+            for size in (0, 10, -1):
+                await put(registry, "orders.yml", f"pool: {size}")
+            await put(registry, "common.yml", common)
+            await wait_until_reached(registry, "orders", 2)
+        await until(lambda: registry.server.registry.outages.find_outage(ORDERS))
+
+        async def has_expected_order():
+            return await list_suspects(registry) == expected
+
+        await until(has_expected_order)  # The syntax is checked in the background.
+
+
+async def test_an_unknown_kind_is_rejected(registry):
+    assert (await registry.problem("GET", "/timeline?kind=pods"))["field"] == "kind"
+
+
+@pytest.mark.parametrize("accepts", [True, False])
+def test_an_older_registry_is_not_sent_the_details_of_pods(accepts):
+    session = SessionState("lease", kind="operator")
+    session.announce_pod_health({"a": read_health(make_pod("orders"))})
+    session.on_connected(0.0)
+    fields = {"beat_interval": 5, "unhealthy_after": 15, "remove_after": 30, "accepts_pod_details": accepts}
+    attached = protocol.Attached(
+        boot="b", term=1, resumed=True, settled=True, accepts_pod_status=True, **fields
+    )
+    session.on_frame_received(attached, 0.0)
+    (status,) = [frame for frame in session.take_outgoing_frames() if isinstance(frame, protocol.PodStatus)]
+    assert (status.pods[0].details is not None) == accepts
+
+
+@pytest.mark.parametrize(("cost", "pause"), [(0.01, 3.0), (10.0, 60.0)])
+async def test_the_pause_after_a_scan_is_limited_and_ignores_other_tasks(monkeypatch, cost, pause):
+    used = []
+    monkeypatch.setattr(usage, "time", SimpleNamespace(thread_time=lambda: sum(used)))
+    monkeypatch.setattr(usage, "run_slice", lambda steps: not list(itertools.islice(steps, 1)))
+
+    def scan():
+        for _ in range(3):
+            used.append(cost)
+            asyncio.get_running_loop().call_soon(used.append, 5.0)
+            yield
+
+    assert await usage._run_scan(scan()) == (None, pytest.approx(pause))
