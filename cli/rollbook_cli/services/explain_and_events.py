@@ -22,6 +22,7 @@ from rollbook_cli.output.formats import TABLE, WIDE, output_option, print_result
 from rollbook_cli.services.instance_selection import find_pod_keys, is_named_instance
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.subcommand_base import api_command, is_option_given
+from rollbook_common.api.event_wording import get_event_text
 from rollbook_common.api.responses import ExplainedInstance, RecentEvents, ServiceEvent, ServiceEvents
 from rollbook_common.program.tables import format_table, make_visible
 from rollbook_common.settings.declarations import option_type
@@ -151,7 +152,8 @@ def _make_event_rows(events: Sequence[ServiceEvent], columns: Sequence[str] = ()
     for event in events:
         time = datetime.fromtimestamp(event.at, UTC).isoformat(sep=" ", timespec="milliseconds")
         place = select_fields(event, *columns).values()
-        rows.append((*place, time.removesuffix("+00:00"), event.key or "-", event.reason, event.by or ""))
+        text = get_event_text(event.reason, has_author=bool(event.by))
+        rows.append((*place, time.removesuffix("+00:00"), event.key or "-", text, event.by or ""))
     has_authors = any(event.by for event in events)
     return rows if has_authors else [row[:-1] for row in rows]
 

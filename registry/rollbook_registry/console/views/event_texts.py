@@ -1,8 +1,4 @@
-"""Describes instance events and groups consecutive similar events for the timelines.
-
-A description can follow either an address or a count such as "3 instances", so it must read correctly in both
-the singular and the plural.
-"""
+"""Describes instance events and groups consecutive similar events for the timelines."""
 
 from __future__ import annotations
 
@@ -11,7 +7,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.configs import FORMAL
 from rollbook.phrases import gettext_noop
-from rollbook_common.api.timeline import CONFIG
+from rollbook_common.api.event_wording import get_event_text
+from rollbook_common.api.timeline import CONFIG, PODS_FAILING
 from rollbook_registry.console.text.translation import format_quantity, gettext, translate
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS
@@ -23,61 +20,7 @@ if TYPE_CHECKING:
     from rollbook_common.api.timeline import TimelineEntry, TimelineRow
     from rollbook_registry.naming.reports.event_history import PastEvent
 
-EVENT_TEXTS: Final = {
-    EventReason.REGISTERED: gettext_noop("registered"),
-    EventReason.UPDATED: gettext_noop("updated by the publisher"),
-    EventReason.DEREGISTERED: gettext_noop("deregistered by the publisher"),
-    EventReason.FORCED: gettext_noop("removed by an administrator"),
-    EventReason.SILENT: gettext_noop("became unhealthy (heartbeats stopped)"),
-    EventReason.RECOVERED: gettext_noop("recovered (heartbeats resumed)"),
-    EventReason.EXPIRED: gettext_noop("removed (heartbeat timeout)"),
-    EventReason.PROTECTED: gettext_noop("kept by self-preservation despite a heartbeat timeout"),
-    EventReason.APPLICATION_DOWN: gettext_noop("became unhealthy (application health check failed)"),
-    EventReason.APPLICATION_UP: gettext_noop("became healthy (application health check passed)"),
-    EventReason.POD_CLOSED: gettext_noop("removed (pod is terminating)"),
-    EventReason.POD_FENCED: gettext_noop("removed (pod is gone)"),
-    EventReason.ADDRESS_FENCED: gettext_noop("removed (the pod at this address is gone)"),
-    EventReason.SUPERSEDED: gettext_noop("taken over by a newer publisher"),
-    EventReason.RELEASED: gettext_noop("released by the publisher"),
-    EventReason.ATTACHED: gettext_noop("connected to the registry"),
-    EventReason.DETACHED: gettext_noop("removed (connection lost without deregistration)"),
-    EventReason.YIELDED: gettext_noop("moved to another replica"),
-    EventReason.TAKEN_UP: gettext_noop("moved here from another replica"),
-    EventReason.ORPHANED: gettext_noop("orphaned (the owning replica was lost)"),
-    EventReason.ADOPTED: gettext_noop("confirmed by the publisher after a replica was lost"),
-    EventReason.HIDDEN: gettext_noop(
-        "removed (the owning replica was lost and the publisher did not reconnect)"
-    ),
-    EventReason.RESTORED: gettext_noop("restored from a snapshot after a restart"),
-    EventReason.OVERRULED: gettext_noop("removed (the registration ended while this replica was restarting)"),
-    EventReason.DEFINED: gettext_noop("registered as persistent"),
-    EventReason.UNDEFINED: gettext_noop("removed (persistent registration deleted)"),
-    EventReason.CHECK_PASSED: gettext_noop("became healthy (registry health check passed)"),
-    EventReason.CHECK_FAILED: gettext_noop("became unhealthy (registry health check failed)"),
-    EventReason.OVERRIDDEN: gettext_noop("changed by an override"),
-    EventReason.OVERRIDE_LIFTED: gettext_noop("reverted to the registered values (override deleted)"),
-    EventReason.SETTINGS_CHANGED: gettext_noop("settings changed"),
-    EventReason.SETTINGS_DELETED: gettext_noop("settings deleted"),
-}
-
-_TEXTS_BEFORE_AUTHOR: Final = {
-    EventReason.DEREGISTERED: gettext_noop("removed"),
-    EventReason.FORCED: gettext_noop("removed"),
-    EventReason.UNDEFINED: gettext_noop("removed"),
-    EventReason.OVERRIDDEN: gettext_noop("overridden"),
-    EventReason.OVERRIDE_LIFTED: gettext_noop("reverted to the registered values"),
-}
-_ACTION_TEXTS: Final = {
-    "instance.offline": gettext_noop("taken offline"),
-    "instance.online": gettext_noop("brought online"),
-}
-
-_TIMELINE_TEXTS: Final = {
-    "offline": _ACTION_TEXTS["instance.offline"],
-    "online": _ACTION_TEXTS["instance.online"],
-    "split_changed": gettext_noop("traffic split changed"),
-    "split_removed": gettext_noop("traffic split removed"),
-}
+_OVERRIDE_ACTIONS: Final = {"instance.offline": "offline", "instance.online": "online"}
 _BURST_TEXTS: Final = {
     "published": gettext_noop("%(configurations)s published"),
     "deleted": gettext_noop("%(configurations)s deleted"),
@@ -85,6 +28,7 @@ _BURST_TEXTS: Final = {
 }
 
 _BAD: Final = {
+    PODS_FAILING,
     EventReason.SILENT,
     EventReason.EXPIRED,
     EventReason.DETACHED,
@@ -106,10 +50,9 @@ _GOOD: Final = {
 
 
 def describe_event(event: PastEvent) -> str:
-    text = EVENT_TEXTS[event.reason]
     if not event.by:
-        return gettext(text)
-    action = gettext(_ACTION_TEXTS.get(event.action) or _TEXTS_BEFORE_AUTHOR.get(event.reason, text))
+        return _describe_action(event.reason, has_author=False)
+    action = _describe_action(_OVERRIDE_ACTIONS.get(event.action, event.reason), has_author=True)
     return gettext("%(action)s by %(by)s", action=action, by=translate(event.describe_author()))
 
 
@@ -135,6 +78,8 @@ def describe_burst(row: TimelineRow) -> str:
         if first.gray != FORMAL:
             return gettext("Gray releases of %(configurations)s changed", configurations=count)
         return gettext(_BURST_TEXTS[first.action], configurations=count)
+    if first.workload:
+        return ", ".join(_describe_action(action, has_author=False) for action in row.actions)
     count = (
         format_quantity(len({entry.instance for entry in row.entries}), "instance") if first.instance else ""
     )
@@ -151,12 +96,7 @@ def describe_burst(row: TimelineRow) -> str:
 
 
 def _describe_action(action: str, *, has_author: bool) -> str:
-    if action in _TIMELINE_TEXTS:
-        return gettext(_TIMELINE_TEXTS[action])
-    reason = EventReason(action)
-    return gettext(
-        _TEXTS_BEFORE_AUTHOR[reason] if has_author and reason in _TEXTS_BEFORE_AUTHOR else EVENT_TEXTS[reason]
-    )
+    return gettext(get_event_text(action, has_author=has_author))
 
 
 def row_tone(row: TimelineRow) -> str:

@@ -16,6 +16,7 @@ from tests.support.timeouts import until
 
 from rollbook.model import Entry
 from rollbook_cli.commands import main
+from rollbook_common.api.event_wording import get_event_text
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.reports.event_history import (
@@ -70,7 +71,8 @@ async def test_every_replica_names_the_authors(tmp_path):
         for command in ("events", "describe"):
             arguments = [command, "orders", "--at", bystander.url, "--token-file", str(credentials)]
             output = (await asyncio.to_thread(CliRunner().invoke, main, arguments)).output
-            assert set(re.findall(r"(\w+) +root$", output, re.MULTILINE)) == reasons, output
+            texts = re.findall(r"(\S+(?: \S+)*) +root$", output, re.MULTILINE)
+            assert set(texts) == {get_event_text(reason, has_author=True) for reason in reasons}, output
 
 
 async def test_anonymous_readers_see_no_names(start):

@@ -10,7 +10,7 @@ from rollbook.model import EntryRef, Instance
 from rollbook.model.balancing_settings import Balancing
 from rollbook.protocol import GonePod
 from rollbook_common.api.cluster_view import ClusterView, MemberView
-from rollbook_registry.console.views.event_texts import EVENT_TEXTS
+from rollbook_common.api.event_wording import EVENT_TEXTS
 from rollbook_registry.console.views.instance import build_instance_view
 from rollbook_registry.console.views.overview import build_overview
 from rollbook_registry.console.views.search import Findings
@@ -98,9 +98,7 @@ async def test_service_view_explains_unhealthy_and_missing_instances(registry):
     view = build_service_view(core, ORDERS, core.now())
     assert view.verdict == "1 of 2 instances is unhealthy and receives no traffic."
     assert view.rows[0].why == "its heartbeats are arriving, but its health check is failing"
-    assert [(m.key, m.why) for m in view.missing] == [
-        ("10.0.0.3:8080:DEFAULT", "deregistered by the publisher")
-    ]
+    assert [(m.key, m.why) for m in view.missing] == [("10.0.0.3:8080:DEFAULT", "deregistered")]
     assert view.rows[0].publisher.text == "an HTTP client"
 
 
