@@ -32,7 +32,7 @@ from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_n
 from rollbook.parsers.findings import Finding
 from rollbook.phrases import Phrase
 from rollbook_common.configs.secret_masking import MASK, guess_format
-from rollbook_common.configs.syntax import check_syntax
+from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_common.configs.text_merge import CONFLICT_END, CONFLICT_START, merge_texts
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
@@ -515,7 +515,9 @@ class ConfigEditor:
             details=draft.details if draft.target.gray == FORMAL else {"recipients": draft.audience},
             digest=draft.compute_digest(),
             findings=draft.conflicts
-            or await run_by_size(len(draft.content), check_syntax, draft.content.decode(), type_),
+            or await run_by_size(
+                len(draft.content), find_publish_warnings, key.data_id, draft.content.decode(), type_
+            ),
             has_conflicts=bool(draft.conflicts),
             has_byte_order_mark=draft.content.startswith(codecs.BOM_UTF8),
             command=self._format_command(request, draft),

@@ -417,7 +417,8 @@ def _make_preview(
 
 
 def _make_step_call(archive: ConfigArchive, step: list[ImportedConfig]) -> ApiCall:
-    return ApiCall("write_configs", {}, body={"configs": [config.make_write(archive) for config in step]})
+    body = {"configs": [config.make_write(archive) for config in step]}
+    return ApiCall("write_configs", {}, query={"import": "true"}, body=body)
 
 
 def _explain_refusal(problem: Problem, step: list[ImportedConfig], published: list[ConfigKey]) -> Problem:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem, bad_value
 from rollbook.phrases import Phrase
-from rollbook_common.configs.syntax import check_syntax
+from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.configs.core.proposal_rules import compute_proposal_etag, make_no_proposal_error
 from rollbook_registry.configs.core.records import PROPOSAL, VersionKey
@@ -108,7 +108,9 @@ class ProposalPages:
             proposal = center.proposals.summarize(key, draft.record, viewer)
             etag = compute_proposal_etag(center.catalog, key)
             lines = await compare_versions(center, request, current, draft)
-            findings = await run_by_size(proposal.size, check_syntax, draft.content.decode(), proposal.type)
+            findings = await run_by_size(
+                proposal.size, find_publish_warnings, key.data_id, draft.content.decode(), proposal.type
+            )
         is_author = Author.from_identity(viewer, request.http.remote or "").is_author_of(draft.record)
         view = ProposalView(
             key=key,
