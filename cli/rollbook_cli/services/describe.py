@@ -18,7 +18,7 @@ from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import describe_namespace
 from rollbook_cli.output import exit_codes
-from rollbook_cli.output.formats import WIDE, output_option, print_result
+from rollbook_cli.output.formats import WIDE, format_time, output_option, print_result
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.services import resource_type_argument
 from rollbook_cli.services.explain_and_events import format_events, format_override
@@ -29,10 +29,12 @@ from rollbook_cli.services.split import describe_split, format_split
 from rollbook_cli.services.tables_and_states import describe_outage, format_service_state, make_instance_rows
 from rollbook_cli.services.timeline import format_suspects
 from rollbook_cli.subcommand_base import api_command
+from rollbook_common.api.failures import POD_PROBLEMS, Failure
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvents
 from rollbook_common.api.timeline import Suspects
 from rollbook_common.program.tables import format_table, make_visible
+from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
@@ -50,7 +52,7 @@ async def describe_services(api: ApiClient, service: tuple[str, ...], output: st
     """Show the details of a service or configuration.
 
     For a service, the output shows its instances, settings and recent events, and explains why it is down or
-    why instances receive no traffic. The command accepts the same types as `rollbook get`, as in
+    failing, or why instances receive no traffic. The command accepts the same types as `rollbook get`, as in
     `rollbook describe config orders.yaml`.
 
     Exits with code 1 if the registry knows nothing about a service.
@@ -67,10 +69,7 @@ async def describe_services(api: ApiClient, service: tuple[str, ...], output: st
     unknown = [name for name, each in found.items() if each is None]
     known = [each for each in found.values() if each is not None]
     namespace = await describe_namespace(api)
-    leads = [
-        await format_suspects(api, each["suspects"], each["outage"]) if "suspects" in each else ""
-        for each in known
-    ]
+    leads = [await _format_leads(api, each) for each in known]
     texts = (_format_description(each, namespace, text) for each, text in zip(known, leads, strict=True))
     print_result(output, known, lambda: "\n\n".join(texts))
     api.warn_if_stale()
@@ -106,12 +105,31 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
             for o in await fetch_overrides(api)
             if get_service_key(o) == key and (o.present or o.key not in keys)
         }
-    if outage is not None:
-        with contextlib.suppress(RefusedError):  # Older registries do not have this route.
-            more["suspects"] = await api.fetch_json(f"{path}/suspects", Suspects)
+    with contextlib.suppress(RefusedError):  # Sidecars and older registries do not have this route.
+        suspects = await api.fetch_json(f"{path}/suspects", Suspects)
+        if outage or suspects.failure:
+            more["suspects"] = suspects
     fields = msgspec.structs.asdict(listed)
     del fields["saved_split"]  # It is shown as the split.
     return fields | more if listed.instances or any(more.values()) else None
+
+
+async def _format_leads(api: ApiClient, found: dict[str, Any]) -> str:
+    suspects = found.get("suspects", Suspects())
+    if suspects.failure:
+        return await format_suspects(api, suspects, suspects.failure.since)
+    # An older registry reports the suspects of an outage without a failure. A scale to zero has neither.
+    return await format_suspects(api, suspects, found["outage"].since) if suspects.suspects else ""
+
+
+def _format_failing_pods(failure: Failure) -> str:
+    lines = []
+    for pod in failure.pods:
+        details = ", ".join(filter(None, [pod.detail, format_count(pod.restarts, "restart")]))
+        lines.append(f"{pod.namespace}/{pod.name} {POD_PROBLEMS.get(pod.problem, pod.problem)} ({details})")
+    if failure.failing_pods > len(failure.pods):
+        lines.append(f"... and {failure.failing_pods - len(failure.pods)} more")
+    return "\n".join(map(make_visible, lines))
 
 
 def _format_description(found: dict[str, Any], namespace: str, suspects: str) -> str:
@@ -119,6 +137,9 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
     key = ServiceKey(found["namespace"], found["group"], found["service"])
     count = ServiceCount.from_instances(key, instances)
     state = format_service_state(count.healthy, count.instances, count.offline)
+    failure = found.get("suspects", Suspects()).failure
+    if failure:
+        state = f"failing since {format_time(failure.since)} UTC: {failure.because}"
     lines = [f"Service:    {key.name}", f"Namespace:  {namespace}", f"Group:      {key.group}"]
     lines.append(f"State:      {describe_outage(outage) if outage else state}")
     if outage and outage.instances and not instances:
@@ -130,7 +151,8 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
     ]
     settings = {k: v for k, v in msgspec.to_builtins(found["settings"] or {}).items() if v not in (None, {})}
     sections = {
-        "Configuration changes shortly before the outage": suspects,
+        "Failing pods": failure and _format_failing_pods(failure),
+        "Suspected changes": suspects,
         "Instances": instances and format_table(make_instance_rows(instances, WIDE), width=0),
         "Not receiving traffic": "\n".join(make_visible(f"{k}: {v}") for k, v in found["reasons"].items()),
         "Traffic split": format_split(found.get("split", [])),

@@ -1,4 +1,4 @@
-"""Implements ``rollbook timeline``, and formats the suspects of an outage for ``rollbook describe``."""
+"""Implements ``rollbook timeline``, and formats the suspects of a failure for ``rollbook describe``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles, warn_of_unknown_namespace
 from rollbook_cli.output.formats import WIDE, format_time, output_option, print_result
 from rollbook_cli.subcommand_base import api_command
-from rollbook_common.api.timeline import CONFIG, SUSPECT_SECONDS, Timeline
+from rollbook_common.api.event_wording import get_event_text
+from rollbook_common.api.timeline import CONFIG, KINDS, SUSPECT_SECONDS, Timeline
 from rollbook_common.configs.secret_masking import guess_format
 from rollbook_common.program.tables import format_table, make_visible
 from rollbook_common.program.wording import format_count
@@ -25,7 +26,6 @@ from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_common.api.outages import Outage
     from rollbook_common.api.timeline import Horizon, Suspect, Suspects, TimelineEntry, TimelineRow
 
 MAX_DIFFS: Final = 5
@@ -35,9 +35,12 @@ MAX_DIFF_LINES: Final = 10
 @api_command("timeline")
 @click.argument("service", type=SERVICE_NAME, required=False)
 @click.option("--all-namespaces", "-A", is_flag=True, help="Include all Rollbook namespaces.")
+@click.option("--kind", type=click.Choice(KINDS), help="Show only the entries of this kind.")
 @click.option("--author", help="Show only the changes that this user has made.")
 @click.option(
-    "--since", help="Start of the period, as an age such as 30m or a time such as 2027-01-31T14:00Z."
+    "--since",
+    help="Start of the period, as an age such as 30m or a time such as 2027-01-31T14:00. "
+    "A time without an offset is in UTC, like the times in the output.",
 )
 @click.option("--until", help="End of the period, in the same form as --since.")
 @click.option(
@@ -53,9 +56,9 @@ async def show_timeline(
 ) -> None:
     """Show what has changed, newest first.
 
-    Lists configuration changes, instance events, overrides and splits. Related changes, such as those of one
-    rollout, share a row; use -o wide to expand them. With SERVICE, lists only its events and the
-    configuration changes that have reached its instances.
+    Lists configuration changes, rollouts, instance events, overrides and splits. Related changes, such as
+    those of one import, share a row; use -o wide to expand them. With SERVICE, lists only its events and
+    the configuration changes that have reached its instances.
 
     The last lines say how far back each kind of change goes. This command requires a registry (--at).
     """
@@ -92,13 +95,17 @@ async def show_timeline(
 
 
 def _make_cells(entry: TimelineEntry, name: str, change: str) -> tuple[str, str, str, str, str, str, str]:
+    change += " (syntax error)" if entry.syntax_error else ""
     return entry.namespace, format_time(entry.at), entry.kind, name, change, entry.author, entry.note
 
 
 def _describe_action(entry: TimelineEntry) -> str:
-    action = entry.action.replace("_", " ")
+    action = get_event_text(entry.action, has_author=bool(entry.author))
+    if entry.images:
+        images = [", ".join(each) for each in (entry.previous_images, entry.images) if each]
+        action += f" ({' -> '.join(images)})"
     if entry.kind != CONFIG:
-        return f"{entry.instance} {action}".strip()
+        return f"{entry.workload or entry.instance} {action}".strip()
     return (
         f"{action} (version {entry.version})"
         if entry.gray == FORMAL
@@ -108,9 +115,10 @@ def _describe_action(entry: TimelineEntry) -> str:
 
 def _summarize(row: TimelineRow) -> tuple[str, str, str, str, str, str, str]:
     first, *others = dict.fromkeys(entry.name for entry in row.entries)
-    change = ", ".join(f"{count} {action.replace('_', ' ')}" for action, count in row.actions.items())
+    change = ", ".join(f"{count} {get_event_text(action)}" for action, count in row.actions.items())
     namespaces = ",".join(dict.fromkeys(entry.namespace for entry in row.entries))
-    newest = msgspec.structs.replace(row.entries[0], namespace=namespaces)
+    error = max(entry.syntax_error for entry in row.entries)
+    newest = msgspec.structs.replace(row.entries[0], namespace=namespaces, syntax_error=error)
     return _make_cells(newest, f"{first} and {len(others)} more" if others else first, change)
 
 
@@ -120,46 +128,65 @@ def _describe_horizon(horizon: Horizon) -> str:
         return f"The history of {horizon.name} goes back only to {time}."
     if horizon.kind == CONFIG:
         return f"The changes to configurations that you can read are complete back to {time}."
-    return f"Instance events, overrides and splits go back only to {time}."
+    return f"Rollouts, instance events, overrides and splits go back only to {time}."
 
 
 def _describe_silence(replicas: list[int]) -> str:
     return f"changes may be missing, because these replicas did not respond: {', '.join(map(str, replicas))}"
 
 
-async def format_suspects(api: ApiClient, found: Suspects, outage: Outage) -> str:
-    """Describe the changes that preceded an outage, with their diffs and the commands that undo them."""
-    lines = [
-        "Its instances were watching these configurations. The timing is a lead, not proof of the cause."
-    ]
-    if not found.suspects:
-        is_tracked = found.recorded_since < outage.since
-        lines = [
-            "None found among the configurations that you can read."
-            if is_tracked
-            else "Unknown; run `rollbook timeline`."
-        ]
+async def format_suspects(api: ApiClient, found: Suspects, since: float) -> str:
+    """Describe the suspects of a failure that began at ``since``, with their diffs and remedies."""
+    if found.suspects:
+        lines = ["The most likely change is first. The timing is a lead, not proof of the cause."]
+    elif found.recorded_since < since:
+        lines = ["None found among the rollouts and the configurations that you can read."]
+    else:
+        lines = ["Unknown; run `rollbook timeline`."]
     for number, suspect in enumerate(found.suspects):
-        entry = suspect.change
-        before = format_count(round(outage.since - entry.at), "second")
-        author, note = entry.author and f" by {entry.author}", entry.note and f": {entry.note}"
-        lines.append(
-            make_visible(f"{entry.name} {_describe_action(entry)} {before} before the outage{author}{note}")
-        )
-        if not suspect.is_current:
-            lines.append(
-                "  It has already been rolled back." if suspect.is_undone else "  It has changed again since."
-            )
-        if suspect.previous_version and not suspect.is_undone:
-            lines += await _fetch_diff(api, suspect) if number < MAX_DIFFS else []
-            scope = ["--namespace", entry.namespace, "--group", entry.group]
-            command = ["rollbook", "config", "rollback", entry.name, str(suspect.previous_version), *scope]
-            lines.append(f"  To roll back: {shlex.join(command)}")
-    if found.recorded_since > outage.since - SUSPECT_SECONDS:
+        lines += map(make_visible, _describe_suspect(suspect, since))
+        has_diff = suspect.previous_version and not suspect.is_undone
+        if has_diff and number < MAX_DIFFS:
+            lines += await _fetch_diff(api, suspect)
+        lines.append(make_visible(f"  {_describe_remedy(suspect)}"))
+    if found.recorded_since > since - SUSPECT_SECONDS:
         lines.append(f"Changes before {format_time(found.recorded_since)} UTC may be missing.")
     if found.silent_replicas:
         lines.append(f"Warning: {_describe_silence(found.silent_replicas)}.")
     return "\n".join(lines)
+
+
+def _describe_suspect(suspect: Suspect, since: float) -> list[str]:
+    entry = suspect.change
+    name = f"{entry.name} " if entry.kind == CONFIG else ""
+    distance = format_count(round(abs(since - entry.at)), "second")
+    order = "before the failure" if entry.at <= since else "after the failure began"
+    author, note = entry.author and f" by {entry.author}", entry.note and f": {entry.note}"
+    lines = [f"{name}{_describe_action(entry)}{author} {distance} {order}{note}"]
+    if entry.syntax_error:
+        lines.append(f"  Syntax error: {entry.syntax_error}")
+    if suspect.reached_healthy:
+        lines.append("  It also reached services that are healthy.")
+    if not suspect.is_current and not suspect.is_undone:
+        lines.append("  It has changed again since.")
+    return lines
+
+
+def _describe_remedy(suspect: Suspect) -> str:
+    entry = suspect.change
+    scope = ["--namespace", entry.namespace, "--group", entry.group]
+    if suspect.is_undone:
+        return "It has already been rolled back."
+    if suspect.command:
+        return f"To roll back: {suspect.command}"
+    if entry.gray != FORMAL:
+        return f"To stop it: rollbook config gray stop {shlex.join([entry.name, entry.gray, *scope])}"
+    if suspect.managed_by:
+        return f"Restore the content in {suspect.managed_by}, which manages it."
+    if suspect.previous_version:
+        arguments = shlex.join([entry.name, str(suspect.previous_version), *scope])
+        return f"To roll back: rollbook config rollback {arguments}"
+    return "No earlier version is known to be safe to roll back to."
 
 
 async def _fetch_diff(api: ApiClient, suspect: Suspect) -> list[str]:

@@ -9,10 +9,12 @@ import asyncio
 import contextlib
 
 from tests.support.nacos.grpc_client import connected
+from tests.support.registry.workloads import report_pods
 from tests.support.timeouts import until
 
 from rollbook.model.configs import compute_md5
 from rollbook.model.identifiers import ServiceKey
+from rollbook_registry.replication.client_reports import UsageQuestion
 
 SETTINGS = {"nacos_grpc": True, "grpc_port": 0, "unhealthy_after": 300.0, "remove_after": 600.0}
 NAMES = ["orders", "gateway", "checkout", *(f"service{n:02}" for n in range(27))]
@@ -90,3 +92,26 @@ async def replay_incident(registry, names=NAMES, *, config_registry=None, **opti
                 registry, f"{name}.yml", PASSWORD.replace("2", "3"), "note=Rotate+the+password", **options
             )
         yield
+
+
+async def roll_out_crashing_image(cluster, name="payments", *, is_registered=True):
+    """Start a pod that crashes, while the pod of the previous revision keeps serving."""
+    await cluster.run_pod(name, "6d8f9", image=f"shop/{name}:1.4", age=7200, services=[name] * is_registered)
+    return await cluster.run_pod(name, "7c5b4", image=f"shop/{name}:1.5", state="CrashLoopBackOff")
+
+
+@contextlib.asynccontextmanager
+async def replay_three_failures(registry):
+    """Break ``orders`` and ``checkout`` with a tab in ``common.yml``, and ``payments`` with an image."""
+    server, names = registry.server, ["orders", "checkout"]
+    server.registry.complete_initial_sync()
+    await put(registry, "common.yml", COMMON, "note=Initial+import")
+    async with report_pods(registry) as cluster, run_application(registry, "gateway", calls=names):
+        async with run_application(registry, "orders"), run_application(registry, "checkout"):
+            await put(registry, "common.yml", COMMON.replace("  ", "\t"), "note=Tune+the+pool")
+            await until(
+                lambda: all(server.usage.describe_usage(UsageQuestion(reached=[n])).reached for n in names)
+            )
+        await until(lambda: all(server.registry.outages.find_outage(ORDERS._replace(name=n)) for n in names))
+        await roll_out_crashing_image(cluster)
+        yield cluster

@@ -7,7 +7,14 @@ import re
 import shlex
 
 import pytest
-from tests.support.console.incident import COMMON, NAMES, SETTINGS, replay_incident
+from tests.support.console.incident import (
+    COMMON,
+    NAMES,
+    SETTINGS,
+    replay_incident,
+    replay_three_failures,
+    roll_out_crashing_image,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -32,3 +39,23 @@ async def test_an_incident_can_be_traced_and_rolled_back(start, cli, monkeypatch
         (command,) = re.findall(r"To roll back: rollbook (.*)", described)
         await cli(*shlex.split(command))
         assert (await cli("config", "get", "common.yml", "-n", "prod")).stdout == COMMON
+
+
+async def test_failing_pods_and_rollouts_are_described(start, cli, monkeypatch):
+    registry = await start(**SETTINGS)
+    monkeypatch.setenv("ROLLBOOK_AT", registry.url)
+    async with replay_three_failures(registry) as cluster:
+        await roll_out_crashing_image(cluster, "mailer", is_registered=False)
+        for name in ("payments", "mailer"):
+            described = (await cli("describe", name, "-n", "prod")).stdout
+            assert re.search(r"State: +failing since", described)
+            assert f"shop/{name}-7c5b4-p0 has crashed" in described
+            assert f"shop/{name}:1.4 -> shop/{name}:1.5" in described
+            assert re.search(rf"To roll back: kubectl .*rollout undo deployment/{name}", described)
+        assert "Syntax error: " in (await cli("describe", "orders", "-n", "prod")).stdout
+
+        rollouts = (await cli("timeline", "-n", "prod", "--kind", "rollout")).stdout
+        assert "deployment/payments rolled out" in rollouts
+        assert "common.yml" not in rollouts
+        for command in ("timeline", "events"):
+            assert "removed (" in (await cli(command, "orders", "-n", "prod")).stdout
