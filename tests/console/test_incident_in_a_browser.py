@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 from playwright.async_api import expect
-from tests.support.console.incident import COMMON, PASSWORD, SETTINGS, replay_incident
+from tests.support.console.incident import (
+    COMMON,
+    PASSWORD,
+    SETTINGS,
+    replay_incident,
+    replay_three_failures,
+    roll_out_crashing_image,
+)
 from tests.support.console.page_checks import find_faults
 
 from rollbook.model.configs import make_config_key
@@ -61,3 +68,24 @@ async def test_the_rollback_is_two_clicks_from_the_overview(start, browser, tmp_
         await page.locator("button.primary").click()
         await expect(page.locator("#outcomes .state.good")).to_have_count(22)
         assert read(registry, "checkout.yml") == PASSWORD
+
+
+@pytest.mark.parametrize(("locale", "scheme"), [("en", "light"), ("zh-CN", "dark")])
+async def test_three_failures_fit_on_one_screen(start, browser, tmp_path, locale, scheme):
+    registry = await start(**SETTINGS)
+    page = await browser.new_page(locale=locale, color_scheme=scheme, timezone_id="Asia/Shanghai")
+    paths = {"timeline": "/timeline", "service": "/services/prod/DEFAULT_GROUP/payments", "overview": ""}
+    async with replay_three_failures(registry) as cluster:
+        for name, path in paths.items():
+            await page.goto(f"{registry.url}/console{path}?namespace=prod")
+            for width in (390, 1280):
+                await page.set_viewport_size({"width": width, "height": 800})
+                await page.screenshot(path=tmp_path / f"{name}-{locale}-{width}.png", full_page=True)
+                assert await find_faults(page) == []
+        await expect(page.locator(".failure")).to_have_count(3)
+        await expect(page.locator(".suspects li")).to_have_count(2)
+        await expect(page.locator("#caveats")).to_be_in_viewport(ratio=1)
+
+        await roll_out_crashing_image(cluster, "mailer", is_registered=False)
+        await expect(page.locator(".failure")).to_have_count(4)
+        await expect(page.locator(".suspects li")).to_have_count(3)

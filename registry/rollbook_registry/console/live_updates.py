@@ -64,7 +64,7 @@ class _Watcher:
         self.has_access = False
         self.changed.set()
 
-    def notify_of_outage(self, key: ServiceKey) -> None:
+    def notify_of_failure(self, key: ServiceKey) -> None:
         if self.config is None and self.service in {None, key} and self.can_read(key):
             self.changed.set()
 
@@ -72,6 +72,7 @@ class _Watcher:
 class LiveUpdates:
     def __init__(self, context: ConsoleContext) -> None:
         self._registry = context.registry
+        self._workloads = context.usage.workloads
         self._configs = context.configs
         self._service_access = context.service_access
         self._long_polls = context.long_polls
@@ -120,7 +121,8 @@ class LiveUpdates:
                 watcher.changed.set()
 
         self._add_watcher(watcher)
-        self._registry.outages.listeners.append(watcher.notify_of_outage)
+        self._registry.outages.listeners.append(watcher.notify_of_failure)
+        self._workloads.listeners.append(watcher.notify_of_failure)
         self._configs.change_listeners.append(notify_overview)
         access.change_listeners.append(watcher.changed.set)
         credentials = self._long_polls.revocations.watch(
@@ -149,7 +151,8 @@ class LiveUpdates:
             self._long_polls.revocations.cancel(credentials)
             access.change_listeners.remove(watcher.changed.set)
             self._configs.change_listeners.remove(notify_overview)
-            self._registry.outages.listeners.remove(watcher.notify_of_outage)
+            self._registry.outages.listeners.remove(watcher.notify_of_failure)
+            self._workloads.listeners.remove(watcher.notify_of_failure)
             self._remove_watcher(watcher)
         return response
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
+import re
+from datetime import UTC, timedelta, timezone, tzinfo
 from typing import TYPE_CHECKING, Final, NamedTuple
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
-from rollbook_common.api.timeline import Timeline
+from rollbook_common.api.timeline import KINDS, Timeline
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.timeline import parse_time
 from rollbook_registry.auth.core.config_access import READ
@@ -31,11 +35,13 @@ from rollbook_registry.console.framework.forms import read_form
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
 from rollbook_registry.incidents.timeline import TimelineFilter
+from rollbook_registry.incidents.undo import find_restored_version, group_versions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from rollbook.model.configs import ConfigKey
+    from rollbook_common.api.failures import Failure
     from rollbook_common.api.timeline import TimelineEntry
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
@@ -47,12 +53,14 @@ if TYPE_CHECKING:
 TIMELINE_PATH: Final = "/console/timeline"
 UNDO_PATH: Final = "/console/undo-configs"
 ROWS_PER_PAGE: Final = 50
+_ZONE_NAME: Final = re.compile(r"[A-Z][\w+-]*(/[A-Z][\w+-]*){0,2}")
 
 
 class TimelineView(NamedTuple):
     timeline: Timeline
     query: dict[str, str]
     problem: Problem | None
+    failures: Sequence[Failure] = ()
 
 
 class UndoView(NamedTuple):
@@ -86,20 +94,31 @@ class TimelinePages:
         ]
 
     async def show_timeline(self, request: PageRequest) -> web.Response:
-        query = {name: request.get_text(name) for name in ("service", "author", "since", "until")}
+        query = {
+            name: request.get_text(name) for name in ("service", "author", "since", "until", "zone", "offset")
+        }
+        query["kind"] = request.get_choice("kind", ("", *KINDS))
+        zone = _find_time_zone(query["zone"], query["offset"])
         view = TimelineView(Timeline(), query | {"namespace": request.namespace}, None)
         try:
-            since = parse_time("since", query["since"]) if query["since"] else 0.0
+            since = parse_time("since", query["since"], zone) if query["since"] else 0.0
             end = request.get_text("next") or query["until"]
-            until = parse_time("until", end) if end else math.inf
+            until = parse_time("until", end, zone) if end else math.inf
         except Problem as problem:
             view = view._replace(problem=problem)
         else:
-            wanted = TimelineFilter(request.namespace, query["service"], query["author"], since, until)
+            wanted = TimelineFilter(
+                request.namespace, query["service"], query["author"], since, until, kind=query["kind"]
+            )
             timeline = await self._reader.read_timeline(
                 request.viewer, request.can_read, wanted, limit=ROWS_PER_PAGE
             )
-            view = view._replace(timeline=timeline)
+            # An application that exits cleanly leaves no failure event, so mark the current failures too.
+            report, _ = await self._reader.suspects.explain_failures(
+                request.viewer, request.can_read, namespace=request.namespace, limit=0
+            )
+            failures = [f for f in report.failures if f.since < until and query["service"] in {"", f.service}]
+            view = view._replace(timeline=timeline, failures=failures[:ROWS_PER_PAGE])
         status = web.HTTPBadRequest.status_code if view.problem else web.HTTPOk.status_code
         return await self._renderer.render_large_page(
             "timeline.html", view, viewer=request.viewer, path=TIMELINE_PATH, status=status
@@ -118,9 +137,7 @@ class TimelinePages:
             burst = await self._reader.find_burst(request.viewer, key, version, request.get_text("within"))
             if not burst:
                 raise Problem("not_found", Phrase("these changes are no longer in the history"))
-            versions: dict[ConfigKey, list[int]] = {}
-            for entry in reversed(burst):
-                versions.setdefault(entry.config, []).append(entry.version)
+            versions = group_versions(burst)
             outcomes: list[Outcome] = []
             if values is not None:
                 note = check_note(values.get_text("note"))
@@ -139,29 +156,8 @@ class TimelinePages:
                 "config_undo.html", view, diff=diff, viewer=request.viewer, path=TIMELINE_PATH
             )
 
-    def _find_restored_version(self, key: ConfigKey, versions: list[int]) -> int:
-        """Return the version that preceded a burst, or 0 if the configuration did not exist then.
-
-        Raises:
-            Problem: 409 if undoing the burst would also undo another change, or if that version is gone.
-        """
-        catalog = self._center.catalog
-        current = catalog.find_record(VersionKey(key))
-        if current is None or not versions or versions != list(range(versions[0], current.version + 1)):
-            raise Problem("conflict", Phrase("it has changed again since"))
-        before = next(
-            (old for old in catalog.history(VersionKey(key)) if old.version == versions[0] - 1), None
-        )
-        if before is None and versions[0] > 1:
-            raise Problem("conflict", Phrase("the previous version is no longer in the history"))
-        if before is not None and not before.is_deleted:
-            return before.version
-        if catalog.gray_versions(key):
-            raise Problem("conflict", Phrase("deleting it would also delete its gray releases"))
-        return 0
-
     def _make_call(self, key: ConfigKey, record: ConfigRecord, versions: list[int], note: str) -> ApiCall:
-        if restored := self._find_restored_version(key, versions):
+        if restored := find_restored_version(self._center.catalog, key, versions):
             query = {"version": str(restored)} | ({"note": note} if note else {})
             call = make_config_call("roll_back_config", key, query=query)
         else:
@@ -180,7 +176,7 @@ class TimelinePages:
         async for key, numbers in paced(versions.items()):
             change = PlannedChange(key, numbers[-1], refusal=explain_refusal(self._center, request, key))
             try:
-                restored = self._find_restored_version(key, numbers)
+                restored = find_restored_version(self._center.catalog, key, numbers)
             except Problem as problem:
                 change, restored = change._replace(refusal=problem.detail_phrase), 0
             if change.refusal:
@@ -201,5 +197,18 @@ class TimelinePages:
                     if old
                     else Phrase("will be deleted")
                 )
-                changes.append(change._replace(lines=lines, effect=effect))
+                changes.append(
+                    change._replace(lines=lines, effect=effect, deletes=current is not None and not old)
+                )
         return refused[:MAX_CHANGES] + changes
+
+
+def _find_time_zone(name: str, offset_minutes: str) -> tzinfo:
+    """Return the zone in which the browser shows times. Without JavaScript, it shows them in UTC."""
+    if _ZONE_NAME.fullmatch(name):
+        with contextlib.suppress(ZoneInfoNotFoundError, ValueError, OSError):
+            return ZoneInfo(name)
+    # Browsers report some names, such as Asia/Calcutta, that the system's time zone database may lack.
+    with contextlib.suppress(ValueError, OverflowError):
+        return timezone(timedelta(minutes=int(offset_minutes)))
+    return UTC

@@ -47,6 +47,7 @@ class PlannedChange(NamedTuple):
     refusal: str | Phrase | None = None
     warning: Phrase | None = None
     effect: Phrase | None = None
+    deletes: bool = False
 
 
 class Outcome(NamedTuple):

@@ -23,6 +23,7 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host, parse_instance_key
 from rollbook.phrases import Phrase
 from rollbook_common.api.config_delivery import describe_state
+from rollbook_common.api.failures import POD_PROBLEMS
 from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.api.store_failures import get_store_advice
 from rollbook_common.api.timeline import SUSPECT_SECONDS
@@ -140,6 +141,7 @@ class Renderer:
             describe_delivery=describe_state,
             describe_burst=describe_burst,
             describe_entry=describe_entry,
+            pod_problems=POD_PROBLEMS,
             row_tone=row_tone,
             suspect_seconds=SUSPECT_SECONDS,
             current_namespace=_get_current_namespace,

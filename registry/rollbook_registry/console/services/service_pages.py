@@ -38,10 +38,11 @@ from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADE
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.rendering import format_address, format_namespace, make_service_url
 from rollbook_registry.console.text.translation import translate
+from rollbook_registry.console.views.incidents import Incident, group_incidents
 from rollbook_registry.console.views.instance import build_instance_view
 from rollbook_registry.console.views.instance_search import INSTANCE_HEALTH_CHOICES, InstanceSearch
 from rollbook_registry.console.views.nodes import NodeScan
-from rollbook_registry.console.views.overview import build_overview
+from rollbook_registry.console.views.overview import MAX_LISTED, build_overview
 from rollbook_registry.console.views.search import MAX_FOUND, Findings
 from rollbook_registry.console.views.service import build_service_view
 from rollbook_registry.console.views.service_list import (
@@ -62,6 +63,7 @@ from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, UsageQ
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
+    from rollbook_common.api.broken_configs import BrokenConfig
     from rollbook_common.api.timeline import Suspects, Timeline
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.console.framework.context import ConsoleContext
@@ -74,6 +76,7 @@ if TYPE_CHECKING:
 SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
 
 OVERVIEW_ROWS: Final = 7
+OVERVIEW_SUSPECTS: Final = 3
 MAX_EXPLAINED: Final = 5
 """The number of services in trouble for which the overview looks up suspects and callers."""
 
@@ -106,6 +109,8 @@ class OverviewPage(NamedTuple):
     timeline: Timeline
     undelivered: list[UndeliveredConfig]
     rollouts: list[tuple[ConfigKey, ConfigRecord]]
+    broken: list[BrokenConfig]
+    incidents: list[Incident]
     suspects: dict[ServiceKey, Suspects]
     callers: dict[ServiceKey, list[ServiceKey]]
 
@@ -134,9 +139,12 @@ class ServicePages:
         ]
 
     async def show_overview(self, request: PageRequest) -> web.Response:
-        rejected, deliveries = await asyncio.gather(
+        rejected, deliveries, (report, suspects) = await asyncio.gather(
             collect_rejections(self._context, self._replication, request.viewer),
             collect_deliveries(self._configs, self._replication),
+            self._context.timeline.suspects.explain_failures(
+                request.viewer, request.can_read, namespace=request.namespace, limit=MAX_EXPLAINED
+            ),
         )
         undelivered = [
             config
@@ -156,6 +164,7 @@ class ServicePages:
         timeline = await self._context.timeline.read_timeline(
             request.viewer, request.can_read, wanted, limit=OVERVIEW_ROWS
         )
+        broken = self._configs.list_broken_configs(request.viewer, request.namespace)
         overview = build_overview(
             self._registry,
             cluster,
@@ -164,15 +173,11 @@ class ServicePages:
             rejected.rejections,
             request.namespace,
             namespace_title=format_namespace(request.namespace),
+            failures=report.failures,
+            broken_configs=len(broken),
         )
-        troubled = [each.key for each in overview.outages] + [
-            each.key for each in overview.unhealthy_services
-        ]
-        del troubled[MAX_EXPLAINED:]
-        suspects, callers = await asyncio.gather(
-            self._context.timeline.find_suspects(request.viewer, overview.outages[:MAX_EXPLAINED]),
-            asyncio.gather(*(self._find_callers(key, request) for key in troubled)),
-        )
+        troubled = [*overview.troubled, *(each.key for each in overview.unhealthy_services)][:MAX_EXPLAINED]
+        callers = await asyncio.gather(*(self._find_callers(key, request) for key in troubled))
         rollouts = [
             each
             for each in self._configs.list_rollouts(request.viewer)
@@ -184,6 +189,8 @@ class ServicePages:
             timeline,
             undelivered,
             rollouts,
+            broken,
+            group_incidents(list(overview.troubled)[:MAX_LISTED], suspects, OVERVIEW_SUSPECTS),
             suspects,
             dict(zip(troubled, callers, strict=True)),
         )
@@ -203,9 +210,13 @@ class ServicePages:
             sort=request.get_choice("sort", SORT_CHOICES),
             page=request.get_page_number(),
         )
+        report, _ = await self._context.timeline.suspects.explain_failures(
+            request.viewer, request.can_read, namespace=request.namespace, limit=0
+        )
+        failing = {failure.key for failure in report.failures}
         catalog, down = self._registry.catalog, self._find_down(request)
-        found = await run_paced(find_services(catalog, query, request.can_read, down))
-        view = list_services(catalog, query, found, down)
+        found = await run_paced(find_services(catalog, query, request.can_read, down | failing))
+        view = list_services(catalog, query, found, down)._replace(failing=failing)
         return self._renderer.render_page(
             "services.html", view, viewer=request.viewer, path="/console/services"
         )
@@ -229,9 +240,12 @@ class ServicePages:
 
     async def show_service(self, request: PageRequest) -> web.Response:
         key = parse_service_path(request)
-        subscribers, dependencies = await asyncio.gather(
+        subscribers, dependencies, (_, suspects) = await asyncio.gather(
             self._describe_subscribers(key),
             self._find_dependencies(key, use_cache=REFRESH_HEADER in request.http.headers),
+            self._context.timeline.suspects.explain_failures(
+                request.viewer, request.can_read, service=key, limit=1
+            ),
         )
         view = build_service_view(
             self._registry,
@@ -241,14 +255,11 @@ class ServicePages:
             page=request.get_page_number(),
             zone=request.get_text("zone"),
             wanted=_read_instance_search(request),
+            suspects=suspects.get(key),
             with_authors=can_see_authors(request.viewer),
         )
         callers = [caller.service for caller in view.subscribers.callers]
-        suspects = await self._context.timeline.find_suspects(
-            request.viewer, [view.outage] if view.outage else []
-        )
         view = view._replace(
-            suspects=suspects.get(key),
             topology=build_topology(
                 self._registry, key, callers=callers, dependencies=dependencies, can_read=request.can_read
             ),

@@ -31,6 +31,16 @@ for (const box of document.querySelectorAll("[data-tick-all]")) {
   });
 }
 
+// The undo button states how many of the selected configurations it will delete.
+const undo = document.getElementById("undo");
+function labelUndoButton() {
+  const count = undo.form.querySelectorAll("[data-deletes]:checked").length;
+  const { none, one, many } = undo.dataset;
+  undo.textContent = [none, one][count] ?? many.replace("{count}", count);
+  undo.className = count ? "danger" : "primary";
+}
+if (undo) for (const type of ["change", "pageshow"]) window.addEventListener(type, labelUndoButton);
+
 const switcher = document.getElementById("switcher");
 document.addEventListener("click", (event) => {
   if (switcher && !switcher.contains(event.target)) switcher.open = false;
@@ -66,6 +76,14 @@ function showLocalTimes(page) {
 
 showLocalTimes(document);
 
+// The registry must read a typed time in the zone in which this page shows times.
+for (const form of document.querySelectorAll("[data-local-times]")) {
+  const now = new Date();
+  form.elements.zone.value = clockFormat.resolvedOptions().timeZone;
+  form.elements.offset.value = -now.getTimezoneOffset();
+  form.elements.until.placeholder = `${dayFormat.format(now)} ${clockFormat.format(now).slice(0, 5)}`;
+}
+
 // --- patching the page ---------------------------------------------------------------------------------
 
 const keyOf = (node) => (node.nodeType === Node.ELEMENT_NODE && (node.id || node.dataset.key)) || "";
@@ -89,12 +107,16 @@ function update(old, fresh) {
 }
 
 function updateChildren(old, fresh) {
+  // Rows can share a key, such as two events with the same timestamp. Each old row is matched only once.
   const keyed = new Map();
-  for (const child of old.childNodes) if (keyOf(child)) keyed.set(keyOf(child), child);
+  for (const child of old.children) {
+    const key = keyOf(child);
+    if (key) keyed.set(key, [...(keyed.get(key) ?? []), child]);
+  }
   let next = old.firstChild;
   for (const child of [...fresh.childNodes]) {
     const key = keyOf(child);
-    let match = key ? keyed.get(key) : next;
+    let match = key ? keyed.get(key)?.shift() : next;
     while (!key && match && keyOf(match)) match = match.nextSibling;
     if (!match || match.nodeName !== child.nodeName) {
       old.insertBefore(child, next);

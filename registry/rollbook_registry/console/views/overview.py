@@ -13,7 +13,9 @@ from rollbook_registry.naming.reports.drift import find_drifting_pods
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_common.api.cluster_view import ClusterView
+    from rollbook_common.api.failures import Failure
     from rollbook_common.api.outages import Outage
     from rollbook_common.api.rejections import Rejection
     from rollbook_common.api.responses import DriftingPod
@@ -38,12 +40,12 @@ class Overview(NamedTuple):
 
     Attributes:
         unhealthy_services: Up to `MAX_LISTED` services with unhealthy instances, worst first.
-            Services that are down are in ``outages`` instead.
+            Services that are down or failing are in ``troubled`` instead.
         unhealthy_total: The total number of services with unhealthy instances.
         kept_leases: The number of overdue leases that self-preservation has kept from expiring.
     """
 
-    outages: list[Outage]
+    troubled: dict[ServiceKey, tuple[Outage | None, Failure | None]]
     has_operator: bool
     services: int
     instances: int
@@ -75,12 +77,15 @@ def build_overview(
     namespace: str = "",
     *,
     namespace_title: str = "",
+    failures: Sequence[Failure] = (),
+    broken_configs: int = 0,
 ) -> Overview:
     """Build the data for the overview page. ``now`` is the current time on the catalog's clock."""
     catalog = registry.catalog
     everywhere = registry.outages.list_outages(can_read)
-    outages = [outage for outage in everywhere if namespace in {"", outage.namespace}]
-    down = {outage.key for outage in outages}
+    down = {outage.key: outage for outage in everywhere if namespace in {"", outage.namespace}}
+    failing = {failure.key: failure for failure in failures}
+    troubled = {key: (down.get(key), failing.get(key)) for key in (*failing, *down)}
     can_read = limit_to_namespace(can_read, namespace)
     index = catalog.services
     readable = index if can_read is any_service else [s for s in index if can_read(s.key)]
@@ -89,7 +94,7 @@ def build_overview(
     for service in readable:
         instances += len(service.instances)
         healthy += service.healthy
-        if service.healthy < len(service.instances) and service.key not in down:
+        if service.healthy < len(service.instances) and service.key not in troubled:
             partly.append(service)
     partly.sort(key=lambda s: (s.healthy > 0, s.healthy / len(s.instances), s.key))
     drift = list(
@@ -103,6 +108,8 @@ def build_overview(
     settled = registry.subscriptions.initial_sync_complete
     verdict, tone = _summarize(
         namespace=namespace_title or namespace,
+        troubled=len(troubled),
+        broken_configs=broken_configs,
         down=len(down),
         down_elsewhere=len(everywhere) - len(down),
         failing=sum(not s.healthy for s in partly),
@@ -115,9 +122,9 @@ def build_overview(
         settled=settled,
     )
     return Overview(
-        outages=outages,
+        troubled=troubled,
         has_operator=catalog.operators.has_operator,
-        services=len(readable) + sum(index.get(key) is None for key in down),
+        services=len(readable) + sum(index.get(key) is None for key in troubled),
         instances=instances,
         healthy=healthy,
         settled=settled,
@@ -136,6 +143,8 @@ def build_overview(
 def _summarize(
     *,
     namespace: str,
+    troubled: int,
+    broken_configs: int,
     down: int,
     down_elsewhere: int,
     failing: int,
@@ -150,6 +159,17 @@ def _summarize(
     """Return the headline and tone for the most serious condition that applies."""
     where = gettext(" in %(namespace)s", namespace=namespace) if namespace else ""
     facts = (
+        (
+            troubled > down,
+            ngettext(
+                "%(services)s is failing%(where)s.",
+                "%(services)s are failing%(where)s.",
+                troubled,
+                services=format_quantity(troubled, "service"),
+                where=where,
+            ),
+            "bad",
+        ),
         (
             down,
             ngettext(
@@ -181,6 +201,16 @@ def _summarize(
                 namespace=namespace,
             ),
             "bad",
+        ),
+        (
+            broken_configs,
+            ngettext(
+                "%(configurations)s has a syntax error.",
+                "%(configurations)s have syntax errors.",
+                broken_configs,
+                configurations=format_quantity(broken_configs, "configuration"),
+            ),
+            "warn",
         ),
         (disagreeing, gettext("Replicas are out of sync."), "warn"),
         (

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.console.text.translation import gettext, ngettext
 from rollbook_registry.console.views.event_texts import describe_event, group_events
+from rollbook_registry.console.views.incidents import Incident, group_incidents
 from rollbook_registry.console.views.instance import format_reasons
 from rollbook_registry.console.views.instance_search import InstanceSearch
 from rollbook_registry.console.views.publishers import describe_publisher
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 INSTANCES_PER_PAGE: Final = 100
 MAX_MISSING: Final = 20
 MAX_EVENTS: Final = 50
+MAX_SUSPECTS: Final = 100
 
 _ARRIVALS: Final = {EventReason.REGISTERED, EventReason.DEFINED}
 
@@ -105,6 +107,7 @@ class ServiceView(NamedTuple):
     counts: list[tuple[int, int]]
     topology: Topology | None = None
     suspects: Suspects | None = None
+    incident: Incident | None = None
     dubbo: DubboSplitReport | None = None
 
 
@@ -118,6 +121,7 @@ def build_service_view(
     zone: str = "",
     wanted: InstanceSearch = InstanceSearch(),  # noqa: B008  # immutable
     with_authors: bool = False,
+    suspects: Suspects | None = None,
 ) -> ServiceView:
     """Build the data for a service page.
 
@@ -127,6 +131,7 @@ def build_service_view(
         zone: The caller zone to calculate request shares for.
         wanted: The filter for the instance table.
         with_authors: Whether the viewer is allowed to see who made a change.
+        suspects: The service's failure and its possible causes, if the service is failing.
     """
     catalog = registry.catalog
     service = catalog.get_service(key)
@@ -159,8 +164,13 @@ def build_service_view(
             gettext("This service is down: %(reason)s.", reason=gettext(outage.because)),
             "bad",
         )
+    elif suspects and suspects.failure:
+        reason = gettext(suspects.failure.because)
+        verdict, tone = gettext("This service is failing: %(reason)s.", reason=reason), "bad"
     return ServiceView(
         key=key,
+        suspects=suspects,
+        incident=group_incidents([key], {key: suspects}, MAX_SUSPECTS)[0] if suspects else None,
         outage=outage,
         verdict=ngettext(
             "%(verdict)s %(offline)s is offline.",

@@ -30,7 +30,7 @@ KIND_CHOICES: Final = ("", "pods", "clients", "records")
 HEALTH_CHOICES: Final = ("", "healthy", "unhealthy", "down", "empty")
 """Health filters: any state, all healthy, at least one unhealthy, all unhealthy, or no instances.
 
-A service that is down matches both ``unhealthy`` and ``down``, even if it has no instances.
+A service that is down or failing matches both ``unhealthy`` and ``down``, even if it has no instances.
 """
 
 _SORT_KEYS: Final[dict[str, Callable[[Service], Any]]] = {
@@ -96,6 +96,7 @@ class ServiceListing(NamedTuple):
     query: ServiceQuery
     rows: list[ServiceRow]
     pages: PageNumbers
+    failing: Collection[ServiceKey] = ()
 
 
 def make_service_row(
