@@ -85,7 +85,7 @@ def _summarize(explanation: Explanation, overridden_by: str) -> str:
         if instance.healthy:
             return gettext("This instance is healthy: %(reasons)s.", reasons=reasons)
         return gettext("This instance is unhealthy: %(reasons)s.", reasons=reasons)
-    by = overridden_by if override is not None and override.enabled is False else gettext("its publisher")
+    by = overridden_by if override is not None and override.enabled is False else gettext("its client")
     return gettext("This instance receives no traffic because %(by)s took it offline.", by=by)
 
 

@@ -70,9 +70,9 @@ class MergeRule(StrEnum):
     """
 
     BEATS = gettext_noop("its heartbeats and health check are passing")
-    SILENT = gettext_noop("its publisher has stopped sending heartbeats")
+    SILENT = gettext_noop("its client has stopped sending heartbeats")
     APPLICATION_DOWN = gettext_noop("its heartbeats are arriving, but its health check is failing")
-    UNPROVEN = gettext_noop("its publisher has not reported a passing health check yet")
+    UNPROVEN = gettext_noop("its client has not reported a passing health check yet")
     PROBED = gettext_noop("its sidecar has not run a health check yet, but its readiness probe is passing")
     UNPROBED = gettext_noop(
         "its sidecar has not run a health check yet, and its readiness probe is missing or failing"

@@ -39,16 +39,16 @@ Replicas exchange authors as text, so this prefix is part of their protocol and 
 """
 
 REMOVAL_REASONS: Final = {
-    EventReason.DEREGISTERED: gettext_noop("its publisher deregistered it"),
-    EventReason.RELEASED: gettext_noop("its publisher released it or shut down"),
-    EventReason.DETACHED: gettext_noop("its publisher disconnected without deregistering it"),
+    EventReason.DEREGISTERED: gettext_noop("its client deregistered it"),
+    EventReason.RELEASED: gettext_noop("its client released it or shut down"),
+    EventReason.DETACHED: gettext_noop("its client disconnected without deregistering it"),
     EventReason.FORCED: gettext_noop("an administrator removed it"),
     EventReason.EXPIRED: gettext_noop("its heartbeats stopped"),
     EventReason.POD_CLOSED: gettext_noop("its pod was terminating"),
     EventReason.POD_FENCED: gettext_noop("its pod was gone"),
     EventReason.ADDRESS_FENCED: gettext_noop("the pod at its address was gone"),
-    EventReason.SUPERSEDED: gettext_noop("a newer publisher replaced it"),
-    EventReason.HIDDEN: gettext_noop("its publisher did not reconnect after a registry replica was lost"),
+    EventReason.SUPERSEDED: gettext_noop("a newer registration replaced it"),
+    EventReason.HIDDEN: gettext_noop("its client did not reconnect after a registry replica was lost"),
     EventReason.OVERRULED: gettext_noop("its registration ended while this replica was restarting"),
     EventReason.UNDEFINED: gettext_noop("its persistent registration was deleted"),
 }

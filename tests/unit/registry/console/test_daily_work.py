@@ -170,6 +170,7 @@ async def test_a_long_search_is_split_into_pages_and_lets_other_tasks_run(regist
         return find_lines(*arguments)
 
     monkeypatch.setattr(content_search.SearchTerm, "find_lines", record)
+    monkeypatch.setattr("rollbook_common.program.pacing.SLICE_SECONDS", 0)
     assert len(await search(registry, "spring.redis.host")) == 60
     assert events.index("other task") < 30
     monkeypatch.setattr(content_search, "PAGE_SECONDS", 0)

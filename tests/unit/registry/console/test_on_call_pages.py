@@ -134,9 +134,9 @@ async def test_a_removed_instance_is_found_and_explained(registry, ip, address):
     await registry.request("DELETE", f"/services/payments/instances/{key}")
     for query in (ip, address):
         found = await read(registry, f"/console/search?q={query}")
-        assert "because its publisher deregistered it" in found
+        assert "because its client deregistered it" in found
     page = await read(registry, re.search(r'href="([^"]+/instances/[^"]+)"', found)[1])
-    assert "it was removed because its publisher deregistered it" in page
+    assert "it was removed because its client deregistered it" in page
     assert re.search(r"Removed at <time [^>]+><span data-clock>[-\d: ]+ UTC<", page)
 
     await register(registry, "payments", ip=ip)

@@ -148,7 +148,7 @@ RULE_SCENARIOS = [
         beats,
         "it is healthy: its heartbeats and health check are passing",
     ),
-    (MergeRule.SILENT, silent, "it is unhealthy: its publisher has stopped sending heartbeats"),
+    (MergeRule.SILENT, silent, "it is unhealthy: its client has stopped sending heartbeats"),
     (
         MergeRule.APPLICATION_DOWN,
         application_down,
@@ -157,7 +157,7 @@ RULE_SCENARIOS = [
     (
         MergeRule.UNPROVEN,
         unproven,
-        "it is unhealthy: its publisher has not reported a passing health check yet",
+        "it is unhealthy: its client has not reported a passing health check yet",
     ),
     (
         MergeRule.PROBED,
