@@ -51,10 +51,9 @@ def test_a_bad_setting_and_a_bad_image_are_each_named_first(cluster, release, ku
     stage.wait_for_webhook()
     publish(10)
     with java_files(cluster, tmp_path, "spring-pod") as files:
-        properties = {"spring.config.import": "nacos:orders.yaml", "warm-up-seconds": 0}
-        manifest = spring_provider(
-            files, {NACOS_CLIENT: "spring"}, "orders", replicas=1, properties=properties
-        )
+        annotations = {NACOS_CLIENT: "spring", "rollbook.io/namespace": namespace}
+        properties = {"spring.config.import": "nacos:orders.yaml", "warm-up-seconds": 1}
+        manifest = spring_provider(files, annotations, "orders", replicas=1, properties=properties)
         manifest["spec"]["template"]["spec"]["containers"][0]["command"][:0] = ["sh", "-c", LAUNCHER, "sh"]
         stage.apply(manifest)
         stage.wait_for_rollout(PROVIDER)

@@ -70,6 +70,20 @@ async def run_paced(steps: Steps[T]) -> T:
             await pacer.pause_if_due()
 
 
+async def run_and_measure(steps: Steps[T]) -> tuple[T, float]:
+    """Like `run_paced`, but also return the CPU seconds of the computation, without those of other tasks."""
+    pacer, cost, began = Pacer(), 0.0, time.thread_time()
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value, cost + time.thread_time() - began
+        if time.perf_counter() >= pacer.deadline:
+            cost += time.thread_time() - began
+            await pacer.pause_if_due()
+            began = time.thread_time()
+
+
 def run_slice(steps: Iterator[None]) -> bool:
     """Run a computation for one time slice, and return whether it has finished."""
     deadline = time.perf_counter() + SLICE_SECONDS

@@ -146,7 +146,9 @@ OPTION_GROUPS: Final = (
         "--stuck-after --outage-retention",
     ),
     OptionGroup("Health checks of persistent instances", advanced="--check-*"),
-    OptionGroup("Configurations", advanced="--configs --max-configs --max-config-bytes"),
+    OptionGroup(
+        "Configurations", advanced="--configs --max-configs --max-config-bytes --reject-broken-configs"
+    ),
     OptionGroup("Notifications", advanced="--notify-*"),
     OptionGroup(
         "Nacos compatibility", common="--nacos", advanced="--nacos-* --max-nacos-* --udp-* --max-udp-*"

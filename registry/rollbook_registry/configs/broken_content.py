@@ -19,7 +19,7 @@ from rollbook.model.configs import compute_md5
 from rollbook.phrases import Phrase
 from rollbook_common.api.broken_configs import BrokenConfig
 from rollbook_common.configs.syntax import find_parse_error, select_format
-from rollbook_common.program.pacing import SLICE_SECONDS, paced
+from rollbook_common.program.pacing import SLICE_SECONDS, Pacer, paced
 from rollbook_registry.configs.core.records import (
     FORMAL,
     PROPOSAL,
@@ -158,11 +158,13 @@ class BrokenContent:
         # The configurations that were loaded at startup have their own queue, so that a new change does not
         # have to wait for all of them.
         loaded, self._pending = self._pending, OrderedDict()
+        pacer = Pacer()
         while True:
             while loaded or self._pending:
                 for queue in (self._pending, loaded):
                     if queue:
                         await self._try_check(*queue.popitem(last=False))
+                await pacer.pause_if_due()
             loaded, self._pending = OrderedDict(), OrderedDict()  # An emptied dictionary keeps its memory.
             self._has_work.clear()
             self.is_idle.set()
@@ -178,7 +180,6 @@ class BrokenContent:
                 await asyncio.sleep(MAX_REST_SECONDS)
         except Exception as error:  # noqa: BLE001  # stored content must never stop the registry
             log.warning("config_not_checked", config=str(key.config), error=type(error).__name__)
-        await asyncio.sleep(0)
 
     async def _check_versions(self, key: VersionKey, oldest: int) -> None:
         versions, since = self._list_versions(key), self._wall() - MAX_PAST_SECONDS

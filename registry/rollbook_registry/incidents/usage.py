@@ -16,7 +16,7 @@ import msgspec
 
 from rollbook.model.configs import POD_ID_PREFIX
 from rollbook_common.api.timeline import SUSPECT_SECONDS
-from rollbook_common.program.pacing import run_slice
+from rollbook_common.program.pacing import run_and_measure
 from rollbook_registry.discovery.outage_subscriber_counts import TICKS_PER_ROUND
 from rollbook_registry.incidents.core.workloads import WorkloadTracker
 from rollbook_registry.naming.reports.client_health import ClientOrigin, list_instances
@@ -219,20 +219,8 @@ class ServiceUsage:
 
 async def _run_scan(steps: Steps[T]) -> tuple[T, float]:
     """Run a scan in time slices. Return its result, and the pause that keeps it within `MAX_CPU_SHARE`."""
-    results: list[T] = []
-
-    def keep_result() -> Steps[None]:
-        results.append((yield from steps))
-
-    scan, cost = keep_result(), 0.0
-    while True:
-        # Measure each slice separately, because other tasks use this thread between the slices.
-        began = time.thread_time()
-        is_finished = run_slice(scan)
-        cost += time.thread_time() - began
-        if is_finished:
-            return results[0], min(cost / MAX_CPU_SHARE, _MAX_SCAN_INTERVAL)
-        await asyncio.sleep(0)
+    result, cost = await run_and_measure(steps)
+    return result, min(cost / MAX_CPU_SHARE, _MAX_SCAN_INTERVAL)
 
 
 def _merge_workloads(reports: list[WorkloadReport]) -> WorkloadReport:

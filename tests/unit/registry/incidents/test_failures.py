@@ -197,8 +197,8 @@ def test_an_older_registry_is_not_sent_the_details_of_pods(accepts):
 @pytest.mark.parametrize(("cost", "pause"), [(0.01, 3.0), (10.0, 60.0)])
 async def test_the_pause_after_a_scan_is_limited_and_ignores_other_tasks(monkeypatch, cost, pause):
     used = []
-    monkeypatch.setattr(usage, "time", SimpleNamespace(thread_time=lambda: sum(used)))
-    monkeypatch.setattr(usage, "run_slice", lambda steps: not list(itertools.islice(steps, 1)))
+    clocks = SimpleNamespace(thread_time=lambda: sum(used), perf_counter=itertools.count().__next__)
+    monkeypatch.setattr("rollbook_common.program.pacing.time", clocks)
 
     def scan():
         for _ in range(3):

@@ -23,8 +23,13 @@ public class PodApplication {
 
     public static void main(String[] arguments) throws Exception {
         lifecycle = new Lifecycle();
-        var context = SpringApplication.run(PodApplication.class, arguments);
-        Greeting.serve(() -> context.getEnvironment().getProperty("greeting"));
+        try {
+            var context = SpringApplication.run(PodApplication.class, arguments);
+            Greeting.serve(() -> context.getEnvironment().getProperty("greeting"));
+        } catch (RuntimeException error) {
+            // Spring has logged the error. The readiness endpoint's thread would keep the JVM running.
+            System.exit(1);
+        }
         lifecycle.warmUp();
     }
 }
