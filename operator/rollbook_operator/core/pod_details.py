@@ -66,9 +66,6 @@ def read_pod_details(pod: _Object, default_namespace: str) -> PodDetails | None:
     statuses = [*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ())]
     statuses = [each for each in statuses if each.get("name") in names]
     image_ids = [each.get("imageID") or "" for each in statuses]
-    # The names of some volumes differ between the pods of one template.
-    template = msgspec.json.encode([containers, *map(spec.get, _TEMPLATE_FIELDS)], order="sorted").decode()
-    template = _TOKEN_VOLUME.sub("", template).replace(metadata["name"], "")
     is_ready = read_pod_state(pod) is ReportedState.READY and not awaits_readiness_gate(pod)
     config = parse_annotations(pod, default_namespace)
     return PodDetails(
@@ -77,13 +74,25 @@ def read_pod_details(pod: _Object, default_namespace: str) -> PodDetails | None:
         rollbook_namespace=default_namespace if isinstance(config, list) else config.namespace,
         workload=workload,
         revision=revision,
-        template=_hash_text(template),
+        template=_hash_template(pod, containers, revision),
         images=tuple(each.get("image", "")[:_MAX_IMAGE_LENGTH] for each in containers[:_MAX_IMAGES]),
         image_ids=_hash_text(" ".join(image_ids)) if image_ids and all(image_ids) else "",
         created_at=_parse_time(metadata.get("creationTimestamp")),
         ready_at=_parse_time(_find_condition(pod, "Ready").get("lastTransitionTime")) if is_ready else 0.0,
         problem=_find_problem(pod, statuses, is_ready=is_ready),
     )
+
+
+def _hash_template(pod: _Object, containers: list[_Object], revision: str) -> str:
+    """Hash a pod's spec, without the parts that differ between pods even if nobody has changed the spec."""
+    # The drain hook contains a random secret.
+    without_hooks = [{**each, "lifecycle": None} for each in containers]
+    text = msgspec.json.encode(
+        [without_hooks, *map(pod["spec"].get, _TEMPLATE_FIELDS)], order="sorted"
+    ).decode()
+    # A StatefulSet's volume claims contain the pod's name, and tracing agents inject the ReplicaSet's name.
+    text = text.replace(pod["metadata"]["name"], "").replace(revision, "")
+    return _hash_text(_TOKEN_VOLUME.sub("", text))
 
 
 def _find_workload(metadata: _Object) -> tuple[str, str]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.kubernetes.injected_pods import SETTINGS, apply
 from tests.support.registry.workloads import format_age, make_pod
 
 from rollbook_operator.core.pod_details import MAX_START_TIME, MAX_WARM_UP, RECOVERY_TIME, read_pod_details
+from rollbook_operator.webhook.core.injection import inject_sidecar
 
 
 def read(pod):
@@ -17,6 +19,17 @@ def test_only_a_changed_spec_changes_the_template():
     restarted["spec"] |= {"nodeName": "other", "initContainers": [{"name": "rollbook-sidecar"}]}
     changed["spec"]["containers"][0]["env"] = [{"name": "JAVA_OPTS", "value": "-Xmx1m"}]
     assert read(make_pod("orders")).template == read(restarted).template != read(changed).template
+
+
+def test_the_webhook_does_not_make_a_restart_look_like_a_change():
+    def read_template(revision, drain_secret):
+        pod = make_pod("orders", revision)
+        pod["metadata"]["annotations"] = {"rollbook.io/nacos-client": "spring"}
+        injected = apply(pod, inject_sidecar(pod, SETTINGS, drain_secret).patch)
+        assert drain_secret in str(injected["spec"]["containers"])
+        return read(injected).template
+
+    assert read_template("aaa", "first") == read_template("bbb", "second")
 
 
 @pytest.mark.parametrize(("kind", "label"), [("StatefulSet", "my-db-5f7"), ("DaemonSet", "5f7")])
