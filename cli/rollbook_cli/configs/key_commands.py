@@ -25,8 +25,16 @@ from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import describe_namespace, resolve_namespace
 from rollbook_cli.subcommand_base import api_command
-from rollbook_common.configs.keys.comparison import ADDED, REMOVED, REORDERED, Comparison, UnparsableError
+from rollbook_common.configs.keys.comparison import (
+    ADDED,
+    REMOVED,
+    REORDERED,
+    RESPELLED,
+    Comparison,
+    UnparsableError,
+)
 from rollbook_common.configs.keys.model import DEFAULT_PROFILE, KeyedContent
+from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.keys.promotion import find_differences, promote, set_value
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
 from rollbook_common.configs.secret_masking import guess_format
@@ -115,6 +123,11 @@ def _choose(comparison: Comparison, key: str, profile: str, names: list[str]) ->
             raise click.ClickException(f"{key} differs only in a Spring profile; add {options}")
     if found is None:
         raise click.ClickException(f"neither {names[0]} nor {names[1]} has the key {key}")
+    involved = {step.target for pair in found for step in pair.list_ancestry()}
+    for pair in comparison.differences:
+        if pair.change == RESPELLED and pair.target in involved:
+            row = comparison.show(pair)
+            click.echo(make_visible(f"Warning: {row.name} is spelled {row.target} in {names[1]}"), err=True)
     return found
 
 
@@ -194,7 +207,8 @@ def describe_differences(comparison: Comparison, names: list[str]) -> Iterator[s
         elif row.change == REORDERED:
             line = f"Order of items differs: {key}"
         else:
-            line = f"Value differs: {key} is {row.source} in {names[0]} and {row.target} in {names[1]}"
+            subject = "Spelling" if row.change == RESPELLED else "Value"
+            line = f"{subject} differs: {key} is {row.source} in {names[0]} and {row.target} in {names[1]}"
         yield make_visible("; ".join(part.strip() for part in line.splitlines()))
 
 
@@ -211,6 +225,8 @@ async def _publish(
 ) -> None:
     check_text(content, "the new content")
     warn_of_syntax_error(data_id, content, config_type)
+    for warning in list_override_warnings(present.text, content, config_type):
+        click.echo(make_visible(f"Warning: {warning}"), err=True)
     if prints:
         sys.stdout.buffer.write(content)
         return

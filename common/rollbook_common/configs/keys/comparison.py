@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.parsers.findings import ContentError
-from rollbook_common.configs.keys.model import Key, KeyedContent, extend_name, format_name, relax_name
+from rollbook_common.configs.keys.model import Key, KeyedContent, extend_name, format_name, relax_part
 from rollbook_common.configs.keys.syntax_tree import LIST
 from rollbook_common.configs.secret_masking import MASK
 from rollbook_common.configs.text_diff import match_lines
@@ -21,7 +21,9 @@ ADDED: Final = "added"
 REMOVED: Final = "removed"
 CHANGED: Final = "changed"
 REORDERED: Final = "reordered"
-"""Both lists have the same items in another order. This is the only difference that cannot be promoted."""
+"""Both lists have the same items in another order. This difference cannot be promoted."""
+RESPELLED: Final = "respelled"
+"""``slave_1`` and ``slave1`` are one property, but two keys of a map. This difference cannot be promoted."""
 
 MAX_SHOWN_CHARACTERS: Final = 1000
 _LABEL_KEYS: Final = ("id", "name")
@@ -44,6 +46,7 @@ class Pair:
         label: The part of the name that identifies a list item by its content, as in ``[id=orders]``.
         is_whole: Whether the difference includes the keys below this key, as it does for a list item.
         position: For an added list item, the number of the target's items that precede it.
+        is_item: Whether the key is a list item, whose index can change.
     """
 
     source: Key | None
@@ -54,6 +57,7 @@ class Pair:
     change: str = ""
     is_whole: bool = False
     position: int = 0
+    is_item: bool = False
 
     @property
     def part(self) -> str | int:
@@ -69,8 +73,11 @@ class Pair:
         """Return the pairs from the root down to this pair."""
         return [*self.parent.list_ancestry(), self] if self.parent is not None else [self]
 
-    def make_child(self, source: Key | None, target: Key | None, label: str = "") -> Pair:
-        return Pair(source, target, self.profiles, self, label)
+    def make_child(self, source: Key | None, target: Key | None) -> Pair:
+        return Pair(source, target, self.profiles, self)
+
+    def make_item(self, source: Key | None, target: Key | None, label: str) -> Pair:
+        return Pair(source, target, self.profiles, self, label, is_item=True)
 
 
 class ShownDifference(NamedTuple):
@@ -102,7 +109,8 @@ class Comparison:
     def __init__(self, source: KeyedContent, target: KeyedContent) -> None:
         self.source, self.target = source, target
         # Most JSON is read by programs other than Spring, which require the exact spelling of a key.
-        self._relax = str if source.type == target.type == "json" else relax_name
+        self.is_exact = source.type == target.type == "json"
+        self._relax = str if self.is_exact else relax_part
         groups: dict[Hashable, list[str]] = {}
         for profile in self._read_profiles(source) | self._read_profiles(target):
             documents = tuple(tuple(side.profiles.get(profile, ())) for side in (source, target))
@@ -116,6 +124,7 @@ class Comparison:
     def _read_profiles(self, side: KeyedContent) -> dict[str, None]:
         try:
             if not side.error:
+                side.check_duplicates()
                 return dict.fromkeys(side.profiles)
         except ContentError as error:
             side.error = str(error)
@@ -129,6 +138,8 @@ class Comparison:
 
     def _compare(self, pair: Pair) -> Iterator[Pair]:
         source, target = pair.source or Key(), pair.target or Key()
+        if pair.source and pair.target and not pair.is_item and source.part != target.part:
+            yield Pair(source, target, pair.profiles, pair.parent, change=RESPELLED)
         if pair.parent is not None and _differs_as_a_whole(pair):
             pair.is_whole = True
             pair.change = CHANGED if pair.source and pair.target else ADDED if pair.source else REMOVED
@@ -139,7 +150,12 @@ class Comparison:
             yield pair
         for child in self._match_names(pair, source, target):
             yield from self._compare(child)
-        yield from self._compare_items(pair, source.list_items(), target.list_items())
+        if source.has_numeric_keys or target.has_numeric_keys:
+            for part in dict.fromkeys(key.part for key in source.list_items() + target.list_items()):
+                child = pair.make_child(source.children.get(part), target.children.get(part))
+                yield from self._compare(child)
+        else:
+            yield from self._compare_items(pair, source.list_items(), target.list_items())
 
     def _read_value(self, key: Key) -> tuple[str, bool] | None:
         node = key.scalar
@@ -147,7 +163,7 @@ class Comparison:
 
     def _match_names(self, pair: Pair, source: Key, target: Key) -> Iterator[Pair]:
         """Pair the children by name. Exact matches come first, because a map can have similar keys."""
-        unmatched: dict[str, list[Key]] = {}
+        unmatched: dict[str | int, list[Key]] = {}
         for part, key in target.children.items():
             if isinstance(part, str) and part not in source.children:
                 unmatched.setdefault(self._relax(part), []).append(key)
@@ -163,13 +179,17 @@ class Comparison:
             return
         labels = label_items(sources, targets)
         matches = self._match_items(sources, targets, labels)
-        position = 0
+        position, differing = 0, set()
         for index, item in enumerate(sources):
-            child = pair.make_child(item, targets[matches[index]] if index in matches else None, labels[item])
+            child = pair.make_item(item, targets[matches[index]] if index in matches else None, labels[item])
             position = child.position = matches[index] + 1 if index in matches else position
-            yield from self._compare(child)
+            for difference in self._compare(child):
+                differing.add(index)
+                yield difference
         for index in sorted(set(range(len(targets))) - set(matches.values())):
-            yield from self._compare(pair.make_child(None, targets[index], labels[targets[index]]))
+            # If the index already names a difference of the source's item, this item needs another name.
+            label = labels[targets[index]] or (f"[target={index}]" if index in differing else "")
+            yield from self._compare(pair.make_item(None, targets[index], label))
         order = [matches[index] for index in sorted(matches)]
         if order != sorted(order):
             yield Pair(pair.source, pair.target, pair.profiles, pair.parent, pair.label, REORDERED)
@@ -190,10 +210,16 @@ class Comparison:
             moved.setdefault(new[index], []).append(index)
         unmatched = [index for index in range(len(old)) if index not in matches]
         matches |= {index: moved[old[index]].pop() for index in unmatched if moved.get(old[index])}
-        # An item that has changed is recognized by how it starts, or else by its position.
+        # An item that has changed is recognized by how it starts.
         matches |= _match_remaining(sources, targets, matches, lambda item: labels[item] or _find_start(item))
-        if len(sources) == len(targets):
-            matches |= _match_remaining(sources, targets, matches, lambda item: labels[item] or item.part)
+        # Mappings can also correspond by position, as when each environment has its own hosts. If the lists
+        # have items in common, however, a mapping that starts differently is a different item.
+        taken = set(matches.values())
+        for index, items in enumerate(zip(sources, targets, strict=True) if len(old) == len(new) else ()):
+            if index in matches or index in taken or any(labels[item] or item.scalar for item in items):
+                continue
+            if not taken or _find_start(items[0]) == _find_start(items[1]):
+                matches[index] = index
         return matches
 
     def summarize(self, item: Key) -> Hashable:
@@ -211,7 +237,7 @@ class Comparison:
             is_hidden = not reveal and _has_secret_name(side, key, step.label)
             name = extend_name(name, MASK.decode() if is_hidden else step.label or step.part)
         values = (
-            _show_key(side, key, is_whole=pair.is_whole, reveal=reveal) if key else None
+            _show_key(side, key, pair, reveal=reveal) if key else None
             for side, key in ((self.source, pair.source), (self.target, pair.target))
         )
         return ShownDifference(_shorten(name), _shorten(", ".join(pair.profiles)), pair.change, *values)
@@ -260,7 +286,7 @@ def _differs_as_a_whole(pair: Pair) -> bool:
         return source is not None and target is not None and source.resolved.kind != target.resolved.kind
     key = pair.source or pair.target or Key()
     is_empty = key.collection is not None and not key.children
-    return isinstance(key.part, int) or bool(key.list_items()) or is_empty
+    return isinstance(key.part, int) or key.is_list or is_empty
 
 
 def _has_secret_name(side: KeyedContent, key: Key, label: str) -> bool:
@@ -271,7 +297,10 @@ def _has_secret_name(side: KeyedContent, key: Key, label: str) -> bool:
     return node is not None and isinstance(key.part, str) and side.has_secret(node.key_start, node.key_end)
 
 
-def _show_key(side: KeyedContent, key: Key, *, is_whole: bool, reveal: bool) -> str | None:
+def _show_key(side: KeyedContent, key: Key, pair: Pair, *, reveal: bool) -> str | None:
+    if pair.change == RESPELLED:
+        return MASK.decode() if not reveal and _has_secret_name(side, key, "") else _shorten(str(key.part))
+    is_whole = pair.is_whole
     if is_whole and key.collection is not None and not key.children:
         return "[]" if key.collection.kind == LIST else "{}"
     values = key.iter_values() if is_whole else [((), key)] * (key.scalar is not None)

@@ -19,9 +19,11 @@ from rollbook.parsers.findings import (
     make_finding,
     make_limit_error,
     normalize_content,
+    report_duplicate,
 )
 from rollbook_common.configs.keys.syntax_tree import (
     LIST,
+    MAPPING,
     MAX_KEY_DEPTH,
     SCALAR,
     Node,
@@ -72,6 +74,18 @@ class Key:
     def collection(self) -> Node | None:
         return self.node.resolved if self.node is not None and self.scalar is None else None
 
+    @property
+    def has_numeric_keys(self) -> bool:
+        """Whether the numbers below this key belong to a map, as in ``page[404]``. A list has no gaps."""
+        numbers = [part for part in self.children if isinstance(part, int)]
+        return max(numbers, default=-1) >= len(numbers)
+
+    @property
+    def is_list(self) -> bool:
+        if self.collection is not None and self.collection.kind == LIST:
+            return True
+        return 0 in self.children and not self.has_numeric_keys
+
     def list_items(self) -> list[Key]:
         return [self.children[index] for index in sorted(p for p in self.children if isinstance(p, int))]
 
@@ -79,8 +93,8 @@ class Key:
         """Return a child by any spelling of its name, preferring the exact spelling."""
         if part in self.children or isinstance(part, int):
             return self.children.get(part)
-        wanted = relax_name(part)
-        names = (name for name in self.children if isinstance(name, str) and relax_name(name) == wanted)
+        wanted = relax_part(part)
+        names = (name for name in self.children if relax_part(name) == wanted)
         return next((self.children[name] for name in names), None)
 
     def iter_definitions(self, path: Path = ()) -> Iterator[tuple[Path, Node]]:
@@ -102,6 +116,11 @@ class Key:
 def relax_name(name: str) -> str:
     """Normalize a name, so that ``max-active``, ``max_active`` and ``maxActive`` are equal. Drop indexes."""
     return (_INDEX.sub("", name) if "[" in name else name).replace("-", "").replace("_", "").lower()
+
+
+def relax_part(part: str | int) -> str | int:
+    """Normalize one part of a name. Spring takes a part in brackets literally."""
+    return part if isinstance(part, int) or "[" in part else relax_name(part)
 
 
 def extend_name(name: str, part: str | int) -> str:
@@ -157,6 +176,18 @@ class KeyedContent:
         return make_limit_error(
             self.text, node.start, f"there are too many keys (the limit is {MAX_VALUES:,})"
         )
+
+    def check_duplicates(self) -> None:
+        """Raise `ContentError` if a YAML mapping repeats a key, because Spring then rejects the content."""
+        nodes = list(self.documents) if self.type == "yaml" else []
+        while nodes:
+            node, offsets = nodes.pop(), dict[str, int]()
+            nodes += node.children
+            for child in node.children if node.kind == MAPPING else ():
+                start, first = child.key_start, offsets.setdefault(child.key, child.key_start)
+                if first != start and child.key != "<<":
+                    name = self.mask(start, child.key_end)
+                    raise ContentError(report_duplicate(self.text, name, offset=start, first_offset=first))
 
     def build_tree(self, documents: Iterable[Node]) -> Key:
         """Return the keys of some documents. Raises `ContentError` if all trees together exceed a limit."""
@@ -258,7 +289,7 @@ def _take_setting(root: Key, name: str) -> list[str]:
 
 def _override(key: Key, later: Key) -> None:
     """Merge a later document into a tree. Spring replaces a list as a whole, instead of merging its items."""
-    if later.list_items() or (later.collection is not None and later.collection.kind == LIST):
+    if later.is_list:
         for item in key.list_items():
             del key.children[item.part]
     key.node = later.node or key.node

@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING, Final
 from rollbook.errors import Problem
 from rollbook.parsers.findings import ContentError
 from rollbook.phrases import Phrase
-from rollbook_common.configs.keys.comparison import ADDED, CHANGED, REMOVED, Comparison, Pair, label_items
+from rollbook_common.configs.keys.comparison import (
+    ADDED,
+    CHANGED,
+    REMOVED,
+    RESPELLED,
+    Comparison,
+    Pair,
+    label_items,
+)
 from rollbook_common.configs.keys.model import (
     DEFAULT_PROFILE,
     OLD_PROFILE_KEY,
@@ -24,10 +32,18 @@ from rollbook_common.configs.keys.model import (
     KeyedContent,
     format_name,
     relax_name,
+    relax_part,
     split_name,
 )
 from rollbook_common.configs.keys.syntax_tree import LIST, MAPPING, SCALAR, Node
-from rollbook_common.configs.keys.text_edits import Edits, TextEditor, format_key, quote
+from rollbook_common.configs.keys.text_edits import (
+    GARBLED_IN_PROPERTIES,
+    Edits,
+    TextEditor,
+    escape,
+    format_key,
+    quote,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -46,7 +62,20 @@ def promote(comparison: Comparison, chosen: Sequence[Pair]) -> bytes:
     """
     if comparison.source.type != comparison.target.type:
         raise _make_unsafe_error(Phrase("the two configurations have different formats"))
-    selected = set(chosen)
+    # The values below a key can be promoted even if its spelling differs. The target keeps its spelling.
+    selected = {pair for pair in chosen if pair.change != RESPELLED}
+    if chosen and not selected:
+        raise _make_unsafe_error(Phrase("the spelling of a key cannot be promoted"))
+    # A file for `test` and a file for `prod` have no document in common that could receive a key.
+    used = [name for name, roots in comparison.target.profiles.items() if any(r.children for r in roots)]
+    is_unrelated = bool(used) and comparison.source.profiles.keys().isdisjoint(used)
+    if is_unrelated and any(pair.profiles[0] not in comparison.target.profiles for pair in selected):
+        reason = Phrase(
+            "the target only has documents for other profiles (%(profiles)s), so a new document would not "
+            "change its effective values",
+            profiles=", ".join(used)[:200],
+        )
+        raise _make_unsafe_error(reason)
     in_order = [difference for difference in comparison.differences if difference in selected]
     return _Promotion(comparison.source, comparison.target, comparison.roots).apply(in_order)
 
@@ -60,7 +89,12 @@ def find_differences(comparison: Comparison, name: str, profile: str) -> list[Pa
     root = next((root for root in comparison.roots if profile in root.profiles), None)
     if root is None:
         return None
-    source, target = (_find_key(side, _resolve_name(side, name)) for side in (root.source, root.target))
+    for pair in comparison.differences:
+        if pair.is_item and pair.source is None and profile in pair.profiles and pair.name == name:
+            return [pair]  # A name such as ``paths[target=1]`` exists only in the comparison.
+    source, target = (
+        _find_key(side, name, is_exact=comparison.is_exact) for side in (root.source, root.target)
+    )
     if source is None and target is None:
         return None
 
@@ -95,27 +129,30 @@ def find_differences(comparison: Comparison, name: str, profile: str) -> list[Pa
     return []
 
 
-def _resolve_name(root: Key | None, name: str) -> str:
+def _resolve_name(root: Key | None, name: str, *, is_exact: bool) -> str:
     """Return the dotted name for a placeholder, or for the environment variable of an existing key."""
     if placeholder := re.fullmatch(r"\$\{([^:}]+).*", name):
         return placeholder[1]
-    if root is None or "_" not in name or "." in name or root.find_child(name) is not None:
+    is_variable = name.isupper() and "_" in name and "." not in name
+    if root is None or is_exact or not is_variable or root.find_child(name) is not None:
         return name
     paths = (path for path, _ in root.iter_values())
     return next((format_name(p) for p in paths if relax_name("".join(map(str, p))) == relax_name(name)), name)
 
 
-def _find_key(key: Key | None, name: str) -> Key | None:
+def _find_key(key: Key | None, name: str, *, is_exact: bool) -> Key | None:
+    name = _resolve_name(key, name, is_exact=is_exact)
     if key is not None and name in key.children:
         return key.children[name]  # In JSON, a dot can be part of a key.
     for part in split_name(name):
-        key = _find_child(key, part) if key is not None else None
+        key = _find_child(key, part, is_exact=is_exact) if key is not None else None
     return key
 
 
-def _find_child(key: Key, part: str | int) -> Key | None:
+def _find_child(key: Key, part: str | int, *, is_exact: bool) -> Key | None:
     labels = label_items(key.list_items())
-    return key.find_child(part) or next((item for item, label in labels.items() if label == part), None)
+    child = key.children.get(part) if is_exact else key.find_child(part)
+    return child or next((item for item, label in labels.items() if label == part), None)
 
 
 def set_value(target: KeyedContent, name: str, value: str, profile: str = DEFAULT_PROFILE) -> bytes:
@@ -125,17 +162,20 @@ def set_value(target: KeyedContent, name: str, value: str, profile: str = DEFAUL
         UnparsableError: the content cannot be parsed.
         Problem: 400 ``bad_value`` if the key cannot be set safely.
     """
-    roots = Comparison(target, target).roots
+    comparison = Comparison(target, target)
+    roots, is_exact = comparison.roots, comparison.is_exact
     if not any(profile in root.profiles for root in roots):
         roots.append(Pair(Key(), Key(), (profile,)))
     pair = next(root for root in roots if profile in root.profiles)
-    name = _resolve_name(pair.target, name)
+    name = _resolve_name(pair.target, name, is_exact=is_exact)
     is_literal = pair.target is not None and name in pair.target.children
     parts: Sequence[str | int] = [name] if is_literal else split_name(name)
     # Describe the value as a difference from a source that consists of this one key.
     for part in parts:
-        existing = _find_child(pair.target, part) if pair.target is not None else None
-        if existing is None and (isinstance(part, int) or re.match(r"\[\w+=", part)):
+        parent = pair.target or Key()
+        existing = _find_child(parent, part, is_exact=is_exact)
+        is_item = not parent.has_numeric_keys if isinstance(part, int) else re.match(r"\[\w+=", part)
+        if existing is None and is_item:
             raise Problem("bad_value", f"{pair.name or 'the content'} has no list item {format_name([part])}")
         pair = pair.make_child(Key(part, None if existing else Node(MAPPING, 0, 0)), existing)
     if pair.target is not None and pair.target.collection is not None:
@@ -153,6 +193,7 @@ def _write_entry(target: KeyedContent, name: str, value: str, old: Node | None) 
     if target.type == "properties":
         escaped_name = re.sub(r"[=: #!]", r"\\\g<0>", name.translate(_PROPERTY_ESCAPES))
         entry = f"{escaped_name}=" + re.sub(r"\A ", r"\\ ", value.translate(_PROPERTY_ESCAPES))
+        entry = escape(GARBLED_IN_PROPERTIES, entry)
     elif target.type == "json":
         is_literal = _JSON_LITERAL.fullmatch(value) and (old is None or old.is_typed)
         entry = f'{{"_": {value if is_literal else quote(value)}}}'
@@ -220,18 +261,15 @@ class _Promotion:
         position, path = len(container.children), list[str | int]()
         for step in steps[:-1]:
             path.append(step.part)
-            if (
-                step.source is not None
-                and step.source.collection is not None
-                and not step.source.list_items()
-            ):
-                nested = entries.setdefault((position, self._format_key(path)), {})
+            if step.source is not None and step.source.collection is not None and not step.source.is_list:
+                nested = entries.setdefault((position, self._format_key(path, step.source.node)), {})
                 entries, path = nested if isinstance(nested, dict) else {}, []
         for below, node in definitions:
-            entries[position, self._format_key([*path, pair.part, *below])] = node
+            entries[position, self._format_key([*path, pair.part, *below], node)] = node
 
-    def _format_key(self, path: Iterable[str | int]) -> str:
-        return (quote if self._target.type == "json" else format_key)(format_name(path))
+    def _format_key(self, path: Iterable[str | int], node: Node | None) -> str:
+        name, written = format_name(path), self._source.text[node.key_start : node.key_end] if node else ""
+        return quote(name) if self._target.type == "json" else format_key(name, written)
 
     def _find_document(self, root: Pair) -> Node:
         """Return the last document of a profile, or plan to append one."""
@@ -255,6 +293,7 @@ class _Promotion:
 
     def _verify(self, edited: KeyedContent) -> None:
         try:
+            edited.check_duplicates()
             is_valid = not edited.error and edited.profiles.keys() <= {
                 profile for root in self._roots for profile in root.profiles
             }
@@ -287,7 +326,7 @@ def _change_trees(chosen: Sequence[Pair], *, keeps_nodes: bool) -> None:
     for pair in chosen:
         source = pair.source or Key()
         parent = _make_target(pair.parent) if pair.parent is not None else Key()
-        if isinstance(pair.part, int) and pair.is_whole and pair.change != CHANGED:
+        if pair.is_item and pair.is_whole and pair.change != CHANGED:
             additions = new_items.setdefault(parent, {}).setdefault(pair.position, [])
             if pair.target is None:
                 additions.append(source)
@@ -320,7 +359,7 @@ def _make_target(pair: Pair) -> Key:
 
 def _count_values(tree: Key) -> Counter[tuple[tuple[str | int, ...], str, bool]]:
     return Counter(
-        (tuple(relax_name(p) if isinstance(p, str) else p for p in path), node.value, node.is_typed)
+        (tuple(map(relax_part, path)), node.value, node.is_typed)
         for path, key in tree.iter_values()
         if (node := key.scalar) is not None
     )

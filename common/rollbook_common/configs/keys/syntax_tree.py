@@ -24,6 +24,10 @@ MAPPING: Final = "mapping"
 LIST: Final = "list"
 
 MAX_KEY_DEPTH: Final = 100
+MAY_BE_CONVERTED: Final = re.compile(
+    r"(?i)[\d+.~-][\da-fx_:.+-]*|[+-]?\.(?:inf|nan)|null|true|false|yes|no|on|off"
+)
+"""Matches all unquoted YAML that is read as a number, a Boolean or null, and only a few strings."""
 
 _JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]++|\\.)*+")(\s*+:)?|[\[\]{}]|[^\s,\[\]{}]++')
 _PROPERTY_KEY: Final = re.compile(r"((?:[^=:\s\\]|\\.)*+)[ \t\f]*+[=:]?[ \t\f]*+", re.DOTALL)

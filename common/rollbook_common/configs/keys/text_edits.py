@@ -12,7 +12,7 @@ import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_common.configs.keys.syntax_tree import LIST, SCALAR, Node
+from rollbook_common.configs.keys.syntax_tree import LIST, MAY_BE_CONVERTED, SCALAR, Node
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 _INDENT: Final = re.compile(r"[ \t]*+(?:- ++)*+")
 _FIRST_INDENT: Final = re.compile(r"^([ \t]+)[^\s#]", re.MULTILINE)
 _PLAIN_IN_FLOW: Final = re.compile(r"""".*"|'.*'|[\w./~+-][\w./~+ -]*""")
-_INDEX: Final = re.compile(r"(?<=\[)\d+(?=\])")
+_INDEX: Final = re.compile(r"(?<=\[)\d{1,9}(?=\])")
+_UNPRINTABLE: Final = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
+GARBLED_IN_PROPERTIES: Final = re.compile(r"[^\x00-\x7f\u3000-\u303f\u4e00-\u9fff\uff00-\uffef]")
+"""Spring Boot reads properties as Latin-1, and Spring Cloud Alibaba escapes only Chinese text for it."""
 
 
 class Splice(NamedTuple):
@@ -239,7 +242,8 @@ class TextEditor:
             return text if _PLAIN_IN_FLOW.fullmatch(text) else quote(node.value)
         if node.kind == LIST:
             return f"[{', '.join(self._format_flow(item.resolved) for item in node.children)}]"
-        entries = (f"{format_key(e.key)}: {self._format_flow(e.resolved)}" for e in node.list_entries())
+        keys = {e: format_key(e.key, self._source[e.key_start : e.key_end]) for e in node.list_entries()}
+        entries = (f"{key}: {self._format_flow(entry.resolved)}" for entry, key in keys.items())
         return f"{{{', '.join(entries)}}}"
 
     # --- lines -----------------------------------------------------------------------------------------
@@ -261,11 +265,18 @@ class TextEditor:
 
 def quote(text: str) -> str:
     """Return a string in double quotes, which is valid in both JSON and YAML."""
-    return json.dumps(text, ensure_ascii=False)
+    return escape(_UNPRINTABLE, json.dumps(text, ensure_ascii=False))
 
 
-def format_key(name: str) -> str:
-    """Return a YAML key, in quotes if it needs them."""
+def escape(characters: re.Pattern[str], text: str) -> str:
+    return characters.sub(lambda found: json.dumps(found[0])[1:-1], text)
+
+
+def format_key(name: str, written: str = "") -> str:
+    """Return a YAML key, in quotes if it needs them. ``written`` is the key's text in the source."""
+    if MAY_BE_CONVERTED.fullmatch(name):
+        # Spring reads `on` as `[true]` and `010` as `[8]`, which is intended only if the source does so too.
+        return name if written == name else quote(name)
     return name if re.fullmatch(r"\w[\w./-]*(?:\[\d+\][\w./-]*)*", name) else quote(name)
 
 

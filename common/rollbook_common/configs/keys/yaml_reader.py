@@ -9,16 +9,22 @@ import yaml
 
 from rollbook.parsers.yaml_events import make_yaml_error, prepare_source, read_events
 from rollbook.parsers.yaml_values import convert_scalar
-from rollbook_common.configs.keys.syntax_tree import LIST, MAPPING, SCALAR, Node, open_collection
+from rollbook_common.configs.keys.syntax_tree import (
+    LIST,
+    MAPPING,
+    MAY_BE_CONVERTED,
+    SCALAR,
+    Node,
+    open_collection,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _GAP: Final = re.compile(r"(?:\s++|#.*+)*+")
 _BEFORE_DASH: Final = re.compile(r"(?:\s++|#.*+|[&!]\S*+)*+")
-_EXPONENT: Final = re.compile(r"[+-]?[\d.]+[eE][+-]?\d+")
-_MAY_BE_CONVERTED: Final = re.compile(r"[\d+.~-].{0,100}|null|true|false|yes|no|on|off", re.IGNORECASE)
-"""Rules out most strings, because PyYAML's own conversion is slow."""
+_FLOAT: Final = re.compile(r"[+-]?(?=\.?[\d_])[\d_]*+(?=[.eE])(?:\.[\d_]*+)?(?:[eE][+-]?\d++)?", re.ASCII)
+_SHORT_DECIMAL: Final = re.compile(r"-?(?!0\.000)\d{1,7}\.\d+")
 
 
 def read_yaml(text: str, documents: list[Node]) -> Iterator[Node]:
@@ -82,14 +88,14 @@ def _make_node(text: str, event: Any, parent: Node) -> Node:
         node.value = event.value
         if event.style in {"|", ">"}:
             node.end = start + len(text[start:end].rstrip("\n"))
-        elif not event.style and _MAY_BE_CONVERTED.fullmatch(event.value):
+        elif not event.style and MAY_BE_CONVERTED.fullmatch(event.value):
             node.is_typed = _is_converted(text, event)
     return node
 
 
 def _is_converted(text: str, event: Any) -> bool:
-    if _EXPONENT.fullmatch(event.value):
-        return True  # Unlike PyYAML, Spring reads 1e3 as a number.
+    if _FLOAT.fullmatch(event.value) and not _SHORT_DECIMAL.fullmatch(event.value):
+        return True  # Unlike PyYAML, Spring reads 1e3 and -.5 as numbers, and turns 0.0001 into 1.0E-4.
     value = convert_scalar(text, event)
     return value is None or (isinstance(value, (int, float)) and str(value).lower() != event.value)
 

@@ -29,12 +29,12 @@ def list_differences(*sides, **options):
     ("config_type", "content"),
     [
         ("yaml", "\ufeff# 注释\r\npool:\r\n  max-active: 8\r\nroutes:\r\n- id: a\r\n- {id: b, uri: c}\r\n"),
-        ("yaml", "routes: [x]\n---\npool.maxActive: '8'\nroutes[0]:\n  id: a\nroutes[1]: {uri: c, id: b}\n"),
-        ("json", '{"routes": [{"id": "a"}, {"id": "b", "uri": "c"}], "pool": {"max_active": 8}}'),
+        ("yaml", "routes: [x]\n---\npool.max-active: '8'\nroutes[0]:\n  id: a\nroutes[1]: {uri: c, id: b}\n"),
+        ("json", '{"routes": [{"id": "a"}, {"id": "b", "uri": "c"}], "pool": {"max-active": 8}}'),
         ("properties", "routes[1].uri : c\nroutes[0].id=a\n# x=1\nroutes[1].id=b\npool.max-active 8\n"),
     ],
 )
-def test_format_and_spelling_make_no_difference(config_type, content):
+def test_the_format_makes_no_difference(config_type, content):
     other = "pool: {max-active: 8}\nroutes: [{id: a}, {id: b, uri: c}]"
     assert list_differences(content, other, config_type, "yaml") == []
 
@@ -49,7 +49,16 @@ def test_format_and_spelling_make_no_difference(config_type, content):
             [("r[name=b].u", "1", "2"), ("r[name=a]", None, "name: a")],
         ),
         ("r: [a, b]", "r: [b, c]", [("r[0]", "a", None), ("r[1]", None, "c")]),
-        ("r: [a, b]", "r: [a, c]", [("r[1]", "b", "c")]),
+        ("r: [a, b]", "r: [a, c]", [("r[1]", "b", None), ("r[target=1]", None, "c")]),
+        (
+            "r: [{p: a}, {p: b}]",
+            "r: [{p: a}, {p: c}]",
+            [("r[1]", "p: b", None), ("r[target=1]", None, "p: c")],
+        ),
+        ("slave_1: {a: 1}", "slave1: {a: 2}", [("slave_1", "slave_1", "slave1"), ("slave_1.a", "1", "2")]),
+        ("r: [{tx_group: 1}]", "r: [{tx-group: 1}]", [("r[0].tx_group", "tx_group", "tx-group")]),
+        ("p[500]: a", "p[404]: a", [("p[500]", "a", None), ("p[404]", None, "a")]),
+        ("p[007]: a", "p[008]: a", [("p[007]", "a", None), ("p[008]", None, "a")]),
         ("r: [Auth, Path=/b]", "r: [Path=/a]", [("r[0]", "Auth", None), ("r[1]", "Path=/b", "Path=/a")]),
         (
             "r: [{to: n}, {to: a, max: 2}]",
@@ -141,8 +150,10 @@ def test_an_alias_of_a_secret_is_masked():
         ("yaml", "a: " + "[" * 400, "nested too deeply"),
         ("yaml", "a: @version@", "must be quoted"),
         ("yaml", "a=1\nb=2\n", "a single value"),
+        ("yaml", "spring: {a: 1}\nspring: {b: 1}\n", 'line 2.*duplicate key "spring"'),
+        ("yaml", "r: [{a: 1, a: 1}]", "duplicate key"),
     ],
-    ids=["aliases", "long parent", "cycle", "depth", "placeholder", "properties"],
+    ids=["aliases", "long parent", "cycle", "depth", "placeholder", "properties", "block", "key"],
 )
 def test_unparsable_content_is_reported_with_its_side(config_type, content, reason):
     with pytest.raises(UnparsableError, match=reason) as caught:

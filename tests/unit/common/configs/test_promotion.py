@@ -290,7 +290,7 @@ def test_promoting_any_subset_of_differences_changes_exactly_those_keys(config_t
         chosen = [pair for pair in comparison.differences if rng.random() < share]
         names = [
             f"{pair.parent.name}[{key.scalar.value}]"
-            if isinstance(pair.part, int) and not pair.label
+            if isinstance(pair.part, int) and not pair.label.startswith("[id=")
             else pair.name
             for pair in chosen
             for key in filter(None, (pair.source, pair.target))

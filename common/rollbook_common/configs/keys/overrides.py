@@ -1,0 +1,75 @@
+"""Finds the edits that applications will not see, because another document takes precedence."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from typing import TYPE_CHECKING, Final
+
+from rollbook.parsers.findings import ContentError
+from rollbook.phrases import Phrase
+from rollbook_common.configs.keys.comparison import Comparison, UnparsableError
+from rollbook_common.configs.keys.model import Key, KeyedContent, relax_part
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook_common.configs.keys.model import Path
+
+_MAX_WARNINGS: Final = 20
+
+
+def list_override_warnings(before: bytes, after: bytes, config_type: str) -> list[Phrase]:
+    """Explain where an edit leaves the effective values unchanged."""
+    try:
+        comparison = Comparison(KeyedContent(after, config_type), KeyedContent(before, config_type))
+        return list(itertools.islice(_iter_warnings(comparison), _MAX_WARNINGS))
+    except (UnparsableError, ContentError):
+        return []
+
+
+def _iter_warnings(comparison: Comparison) -> Iterator[Phrase]:
+    edited = comparison.source
+    for profile in sorted(edited.profiles.keys() - comparison.target.profiles.keys()):
+        yield Phrase(
+            "a document for the profile %(profile)s is added; the effective values are unchanged unless that "
+            "profile is active",
+            profile=profile,
+        )
+    # Record the last document of each profile that defines each key.
+    definitions: dict[Path, dict[str, int]] = {}
+    for profile, documents in edited.profiles.items():
+        for document in documents if len(edited.documents) > 1 else ():
+            for path in _iter_settings(edited.build_tree([document])):
+                definitions.setdefault(path, {})[profile] = document.start
+    for pair in comparison.differences:
+        steps = pair.list_ancestry()
+        path = tuple(relax_part(s.part) for s in itertools.takewhile(lambda s: not s.is_item, steps[1:]))
+        key = next(step.source for step in reversed(steps) if step.source)
+        position = next((node.start for _, node in key.iter_definitions()), len(edited.text))
+        for profile, start in definitions.get(path, {}).items():
+            # Two profiles are usually alternatives, but an expression such as `!dev` overlaps with others.
+            is_alternative = all(re.fullmatch(r"[\w.-]+", name) for name in (profile, *pair.profiles))
+            if start > position and (profile in pair.profiles or not is_alternative):
+                yield _describe_override(comparison.show(pair).name, profile)
+
+
+def _iter_settings(key: Key, path: Path = ()) -> Iterator[Path]:
+    """Yield the relaxed path of each value. A list is one value, because Spring replaces it as a whole."""
+    if key.scalar is not None or key.is_list:
+        yield path
+    for part, child in key.children.items():
+        yield from _iter_settings(child, (*path, relax_part(part)))
+
+
+def _describe_override(key: str, profile: str) -> Phrase:
+    if not profile:
+        return Phrase(
+            "the effective value of %(key)s is unchanged, because a later document overrides it", key=key
+        )
+    return Phrase(
+        "the effective value of %(key)s is unchanged for the profile %(profile)s, whose document "
+        "overrides it",
+        key=key,
+        profile=profile,
+    )
