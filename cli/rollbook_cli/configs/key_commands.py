@@ -169,7 +169,7 @@ async def set_key(
     for pair in Comparison(
         KeyedContent(content, target.type), KeyedContent(present.text, target.type)
     ).differences:
-        if pair.change == ADDED:
+        if pair.change == ADDED and not pair.is_item:
             click.echo(f"Note: {pair.name} is a new key", err=True)
     await _publish(api, data_id, present, target.type, content, dry_run=dry_run, prints=prints, note=note)
 

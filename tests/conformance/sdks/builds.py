@@ -278,6 +278,15 @@ BUILDS = {
             options=lambda _: {},
         ),
         _spring("spring", "2023.0.3.4"),
+        Build(
+            name="spring-loaders",
+            sources="spring",
+            inputs=("pom.xml", "src/Loaders.java"),
+            programs=("mvn", "java", "javac"),
+            make=_make_java("src/Loaders.java"),
+            command=_start_java("Loaders"),
+            options=lambda _: {},
+        ),
         _spring("spring1", "2023.0.1.0"),
         _spring("spring-ribbon", "2.2.6.RELEASE", *_HOXTON, "-P!loadbalancer"),
         _spring("spring4", "2025.1.0.0", "-Dboot.version=4.0.10", "-Dcloud.version=2025.1.5"),
@@ -304,7 +313,15 @@ BUILDS = {
 """The Nacos clients and applications by name. See ``tests/conformance/README.md`` for descriptions."""
 
 THOROUGH_BUILDS = frozenset(
-    {"go-old", "spring-ribbon", "spring4", "actuator-2021", "actuator-2.2", "sentinel-gateway"}
+    {
+        "go-old",
+        "spring-loaders",
+        "spring-ribbon",
+        "spring4",
+        "actuator-2021",
+        "actuator-2.2",
+        "sentinel-gateway",
+    }
 )
 """The names in `BUILDS` that only thorough tests use. They are built only if such a test is selected."""
 

@@ -259,7 +259,8 @@ def _match_remaining(
     groups: dict[Hashable, tuple[list[int], list[int]]] = {}
     for side, (items, taken) in enumerate(((sources, set(matches)), (targets, set(matches.values())))):
         for index, item in enumerate(items):
-            if index not in taken:
+            # A start such as `Path=` does not identify a string if the list has several of them.
+            if index not in taken or item.scalar is not None:
                 groups.setdefault(identify(item), ([], []))[side].append(index)
     return {old[0]: new[0] for old, new in groups.values() if len(old) == len(new) == 1}
 

@@ -185,7 +185,7 @@ class KeyedContent:
             nodes += node.children
             for child in node.children if node.kind == MAPPING else ():
                 start, first = child.key_start, offsets.setdefault(child.key, child.key_start)
-                if first != start and child.key != "<<":
+                if first != start and not child.is_merge:
                     name = self.mask(start, child.key_end)
                     raise ContentError(report_duplicate(self.text, name, offset=start, first_offset=first))
 

@@ -23,7 +23,8 @@ def list_override_warnings(before: bytes, after: bytes, config_type: str) -> lis
     """Explain where an edit leaves the effective values unchanged."""
     try:
         comparison = Comparison(KeyedContent(after, config_type), KeyedContent(before, config_type))
-        return list(itertools.islice(_iter_warnings(comparison), _MAX_WARNINGS))
+        warnings = itertools.islice(_iter_warnings(comparison), _MAX_WARNINGS)
+        return list({str(warning): warning for warning in warnings}.values())
     except (UnparsableError, ContentError):
         return []
 
@@ -43,15 +44,15 @@ def _iter_warnings(comparison: Comparison) -> Iterator[Phrase]:
             for path in _iter_settings(edited.build_tree([document])):
                 definitions.setdefault(path, {})[profile] = document.start
     for pair in comparison.differences:
-        steps = pair.list_ancestry()
-        path = tuple(relax_part(s.part) for s in itertools.takewhile(lambda s: not s.is_item, steps[1:]))
+        steps = list(itertools.takewhile(lambda step: not step.is_item, pair.list_ancestry()))
+        path = tuple(relax_part(step.part) for step in steps[1:])
         key = next(step.source for step in reversed(steps) if step.source)
         position = next((node.start for _, node in key.iter_definitions()), len(edited.text))
         for profile, start in definitions.get(path, {}).items():
             # Two profiles are usually alternatives, but an expression such as `!dev` overlaps with others.
             is_alternative = all(re.fullmatch(r"[\w.-]+", name) for name in (profile, *pair.profiles))
             if start > position and (profile in pair.profiles or not is_alternative):
-                yield _describe_override(comparison.show(pair).name, profile)
+                yield _describe_override(comparison.show(steps[-1]).name, profile)
 
 
 def _iter_settings(key: Key, path: Path = ()) -> Iterator[Path]:

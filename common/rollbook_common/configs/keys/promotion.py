@@ -51,6 +51,8 @@ if TYPE_CHECKING:
     from rollbook_common.configs.keys.model import Path
 
 _JSON_LITERAL: Final = re.compile(r"true|false|null|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
+_MISREAD_KEY: Final = re.compile(r"\A[\s\x00-\x1f]|[\s\x00-\x1f]\Z")
+_AFTER_CONTINUED_COMMENT: Final = re.compile(r"^[ \t\f]*+[#!].*\\\n[ \t\f]*+([^#!\s].*)", re.MULTILINE)
 _PROPERTY_ESCAPES: Final = str.maketrans({"\\": r"\\", "\n": r"\n", "\r": r"\r", "\t": r"\t", "\f": r"\f"})
 
 
@@ -183,6 +185,14 @@ def set_value(target: KeyedContent, name: str, value: str, profile: str = DEFAUL
             "bad_value", f"{name} is a {pair.target.collection.kind}; name one of its values instead"
         )
     old = pair.target.scalar if pair.target is not None else None
+    # Spring trims keys. In properties, it also expands `a[]` to a list, and reads `\#a` as a comment.
+    is_special = target.type == "properties" and (name.startswith(("#", "!")) or name.endswith("[]"))
+    if old is None and not is_exact and (is_special or _MISREAD_KEY.search(name)):
+        raise Problem(
+            "bad_value",
+            f"invalid key {quote(name)}: must not start or end with whitespace, and in properties must not "
+            "start with # or ! or end with []",
+        )
     source = _write_entry(target, name, value, old)
     pair.source, pair.change = Key(pair.part, source.documents[0].children[0]), CHANGED if old else ADDED
     return _Promotion(source, target, roots).apply([pair])
@@ -228,8 +238,19 @@ class _Promotion:
             )
         else:
             edited = editor.edit_tree()
-        self._verify(KeyedContent(edited, self._target.type))
+        result = KeyedContent(edited, self._target.type)
+        self._verify(result)
+        if result.type == "properties":
+            self._check_comments(chosen, result.text)
         return edited
+
+    def _check_comments(self, chosen: Sequence[Pair], edited: str) -> None:
+        """Unlike Java, Spring Boot continues a comment that ends with a backslash on the next line."""
+        hidden = {found.start(1) for found in _AFTER_CONTINUED_COMMENT.finditer(self._source.text)}
+        copied = {node.key_start for p in chosen for _, node in _list_definitions(p, p.source or Key())}
+        before, after = (set(_AFTER_CONTINUED_COMMENT.findall(text)) for text in (self._target.text, edited))
+        if hidden & copied or after - before:
+            raise _make_unsafe_error(Phrase("a comment that ends with a backslash hides a key from Spring"))
 
     def _plan_edit(self, pair: Pair) -> None:
         edits, ancestry = self._edits, pair.list_ancestry()

@@ -25,9 +25,9 @@ LIST: Final = "list"
 
 MAX_KEY_DEPTH: Final = 100
 MAY_BE_CONVERTED: Final = re.compile(
-    r"(?i)[\d+.~-][\da-fx_:.+-]*|[+-]?\.(?:inf|nan)|null|true|false|yes|no|on|off"
+    r"(?i)[\d+.~-][\da-fx_:.+-]*|[+-]?\.(?:inf|nan)|<<|null|true|false|yes|no|on|off"
 )
-"""Matches all unquoted YAML that is read as a number, a Boolean or null, and only a few strings."""
+"""Matches all unquoted YAML that Spring does not read as a string, and only a few strings."""
 
 _JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]++|\\.)*+")(\s*+:)?|[\[\]{}]|[^\s,\[\]{}]++')
 _PROPERTY_KEY: Final = re.compile(r"((?:[^=:\s\\]|\\.)*+)[ \t\f]*+[=:]?[ \t\f]*+", re.DOTALL)
@@ -52,6 +52,7 @@ class Node:
     value: str = ""
     is_typed: bool = False
     is_flow: bool = False
+    is_merge: bool = False
     key: str = ""
     key_start: int = 0
     key_end: int = 0
@@ -65,7 +66,7 @@ class Node:
 
     def list_entries(self) -> list[Node]:
         """Return the children that define keys, including inherited keys."""
-        return [*self.inherited, *(child for child in self.children if child.key != "<<")]
+        return [*self.inherited, *(child for child in self.children if not child.is_merge)]
 
 
 def read_properties(text: str, documents: list[Node]) -> Iterator[Node]:

@@ -27,8 +27,8 @@ _FIRST_INDENT: Final = re.compile(r"^([ \t]+)[^\s#]", re.MULTILINE)
 _PLAIN_IN_FLOW: Final = re.compile(r"""".*"|'.*'|[\w./~+-][\w./~+ -]*""")
 _INDEX: Final = re.compile(r"(?<=\[)\d{1,9}(?=\])")
 _UNPRINTABLE: Final = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
-GARBLED_IN_PROPERTIES: Final = re.compile(r"[^\x00-\x7f\u3000-\u303f\u4e00-\u9fff\uff00-\uffef]")
-"""Spring Boot reads properties as Latin-1, and Spring Cloud Alibaba escapes only Chinese text for it."""
+GARBLED_IN_PROPERTIES: Final = re.compile(r"[^\x00-\x7f\S]")
+"""Spring Boot reads properties as Latin-1, and Spring Cloud Alibaba escapes everything but whitespace."""
 
 
 class Splice(NamedTuple):
@@ -276,7 +276,7 @@ def format_key(name: str, written: str = "") -> str:
     """Return a YAML key, in quotes if it needs them. ``written`` is the key's text in the source."""
     if MAY_BE_CONVERTED.fullmatch(name):
         # Spring reads `on` as `[true]` and `010` as `[8]`, which is intended only if the source does so too.
-        return name if written == name else quote(name)
+        return written if written.split()[-1:] == [name] else quote(name)  # It can have a tag.
     return name if re.fullmatch(r"\w[\w./-]*(?:\[\d+\][\w./-]*)*", name) else quote(name)
 
 

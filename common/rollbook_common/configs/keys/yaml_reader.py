@@ -67,6 +67,7 @@ def read_yaml(text: str, documents: list[Node]) -> Iterator[Node]:
 def _set_key(text: str, node: Node, key: Node | None, parent: Node | None) -> None:
     if key is not None:
         node.key, node.key_start, node.key_end = key.resolved.value, key.start, key.end
+        node.is_merge = node.key == "<<" and key.resolved.is_typed
     elif parent is None and node.kind == SCALAR and not node.value:
         node.kind = MAPPING  # an empty document
     elif parent is not None and not parent.is_flow:
@@ -97,13 +98,13 @@ def _is_converted(text: str, event: Any) -> bool:
     if _FLOAT.fullmatch(event.value) and not _SHORT_DECIMAL.fullmatch(event.value):
         return True  # Unlike PyYAML, Spring reads 1e3 and -.5 as numbers, and turns 0.0001 into 1.0E-4.
     value = convert_scalar(text, event)
-    return value is None or (isinstance(value, (int, float)) and str(value).lower() != event.value)
+    return value in {None, "<<"} or (isinstance(value, (int, float)) and str(value).lower() != event.value)
 
 
 def _merge_keys(mapping: Node) -> Iterator[Node]:
     """Set the inherited entries of a mapping. Yield each candidate, so that it counts toward the limit."""
     entries: dict[str, Node] = {}
-    for merge in (child.resolved for child in mapping.children if child.key == "<<"):
+    for merge in (child.resolved for child in mapping.children if child.is_merge):
         for base in merge.children if merge.kind == LIST else [merge]:
             for entry in base.resolved.list_entries():
                 entries.setdefault(entry.key, entry)

@@ -41,6 +41,15 @@ async def test_promote_changes_only_the_named_keys(run):
     assert PASSWORD not in (await run(*PROMOTE, "spring.redis.password", "--dry-run")).stdout
 
 
+async def test_overridden_keys_and_other_spellings_are_reported(run):
+    set_key = "config", "set", "orders.yaml"
+    await run(*set_key, "slave_1.url", "a", "-n", TEST)
+    await run(*set_key, "slave1.url", "b", "--profile", "eu", "-n", PROD)
+    assert "unchanged for the profile eu" in (await run(*set_key, "slave1.url", "c", "-n", PROD)).stderr
+    assert "Spelling differs: slave_1" in (await run(*PROMOTE, status=1)).stdout
+    assert "slave_1 is spelled slave1" in (await run(*PROMOTE, "slave_1.url")).stderr
+
+
 async def test_promote_publishes_nothing_if_a_key_is_unknown_or_in_a_profile(run):
     assert (
         "has the key redis.timeout" in (await run(*PROMOTE, "spring.redis", "redis.timeout", status=1)).stderr

@@ -12,6 +12,7 @@ from rollbook.errors import Problem
 from rollbook.parsers.properties_parser import parse_properties
 from rollbook_common.configs.keys.comparison import REORDERED, Comparison
 from rollbook_common.configs.keys.model import KeyedContent
+from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.keys.promotion import find_differences, promote, set_value
 from rollbook_common.configs.text_replacement import Replacement
 
@@ -67,6 +68,13 @@ ON_PROD = "---\nspring.config.activate.on-profile: prod\n"
         ("s:\n- d: a\n- d: b\n  e: 1\n", "s[0]:\n  d: a\n", "s", "s[0]:\n  d: a\ns[1]:\n  d: b\n  e: 1\n"),
         ("l:\n  a: 2\n  a.b: 2\n", "l:\n  a: 1\n  a.b: 1\n", "l.a", "l:\n  a: 2\n  a.b: 1\n"),
         ("r: [{to: n}, {to: a, max: 2}]", "r: [{to: a, max: 1}]", "r[1].max", "r: [{to: a, max: 2}]"),
+        ("r: [/login, /hook]", "r: [/login, /pay]", "r[1]", "r: [/login, /hook, /pay]"),
+        ("r: [/login, /hook]", "r: [/login, /pay]", "r[target=1]", "r: [/login]"),
+        ("r: [/login, /hook]", "r: [/login, /pay]", "r", "r: [/login, /hook]"),
+        ("r: [P=a, P=b]", "r: [P=a, P=c]", "r[1]", "r: [P=a, P=b, P=c]"),
+        ("p[500]: b", "p[404]: a", "p[500]", "p[404]: a\np[500]: b"),
+        ("p:\n  '[500]': b", "a: 1", "p[500]", 'a: 1\np:\n  "[500]": b'),
+        ("p: {500: b, 'on': c}", "p: {404: a}", "p.500 p.on", 'p: {404: a, 500: b, "on": c}'),
         ("a: 1\n", "# nothing yet", "a", "# nothing yet\na: 1"),
     ],
 )
@@ -84,6 +92,9 @@ def test_yaml_keeps_everything_else_byte_for_byte(source, target, keys, expected
             "a x",
             '{\n\t"c" : 1.0,\n\t"a": {\n\t\t"b": 2\n\t}\n}',
         ),
+        ("properties", "p[404]=a\np[500]=b", "p[404]=a", "p[500]", "p[404]=a\np[500]=b"),
+        ("properties", "p[2]=b", "p[1]=a\np[2]=b", "p[1]", "p[2]=b"),
+        ("json", '{"user_id": 2}', '{"userId": 1}', "user_id", '{"userId": 1, "user_id": 2}'),
         ("json", '[{"resource": "a"}]', "[]", "[0]", '[{"resource": "a"}]'),
         (
             "properties",
@@ -127,11 +138,41 @@ def test_a_key_goes_into_the_document_of_its_profile():
         ("r: [{to: n, max: 1}, {to: a, max: 2}]", "r: [{to: a, max: 1}]", "r[0].max", "another index"),
         ("r: [x, a, b]", "r: [a, b, c, d]", "r[1]", "another index"),
         ("r: [a, b]", "r: [b, a]", "r", "the order of a list"),
+        ("slave_1: a", "slave1: a", "slave_1", "the spelling of a key"),
     ],
 )
 def test_an_edit_with_side_effects_is_rejected(source, target, keys, reason):
     with pytest.raises(Problem, match=reason):
         promote_keys(source, target, keys)
+
+
+def test_a_key_that_spring_reads_as_part_of_a_comment_is_not_set():
+    with pytest.raises(Problem, match="ends with a backslash"):
+        set_value(KeyedContent(b"# C:\\\na=1\n", "properties"), "a", "2")
+
+
+def test_no_document_is_appended_to_the_file_of_another_profile():
+    with pytest.raises(Problem, match=r"other profiles \(prod\)"):
+        promote_keys(f"{ON_PROD}a: 1\n".replace("prod", "test"), f"{ON_PROD}a: 2\n", "a", profile="test")
+
+
+@pytest.mark.parametrize(
+    ("before", "key", "profile", "expected"),
+    [
+        (f"a: 1\n{ON_PROD}a: 2\n", "a", "", "unchanged for the profile prod"),
+        (f"r: [a, b]\n{ON_PROD}r: [c]\n", "r[1]", "", "unchanged for the profile prod"),
+        (f"{ON_PROD}a: 2\n---\na: 1\n", "a", "prod", "a later document overrides it"),
+        ("a-b: 1\n---\naB: 2\n", "a-b", "", "a later document overrides it"),
+        (f"{ON_PROD}a: 2\n", "a", "test", "unless that profile is active"),
+        (f"a: 1\n{ON_PROD}a: 2\n", "a", "prod", ""),
+        (f"spring.profiles: dev\na: 1\n{ON_PROD}a: 2\n", "a", "dev", ""),
+        ("a: 1\n---\na: 2\n", "a", "", ""),
+    ],
+)
+def test_an_edit_without_effect_is_reported(before, key, profile, expected):
+    after = set_value(KeyedContent(before.encode(), "yaml"), key, "9", profile)
+    warnings = list_override_warnings(before.encode(), after, "yaml")
+    assert [expected in str(warning) for warning in warnings] == ([True] if expected else [])
 
 
 def test_a_document_that_another_profile_shares_is_not_changed():
@@ -156,6 +197,10 @@ def test_a_document_that_another_profile_shares_is_not_changed():
         ("yaml", "r:\n- id: a.b\n  u: 1\n", "r[id=a.b].u", "2", "r:\n- id: a.b\n  u: 2\n"),
         ("yaml", "r: [a, b]\n", "r[1]", "c", "r: [a, c]\n"),
         ("json", '{"a": "1", "b": 1}', "a", "2", '{"a": "2", "b": 1}'),
+        ("json", '{"userId": 1}', "user_id", "2", '{"userId": 1, "user_id": 2}'),
+        ("yaml", "user.id: 1", "user_id", "2", "user.id: 1\nuser_id: 2"),
+        ("yaml", "a: 1", "on", "0.0001", 'a: 1\n"on": "0.0001"'),
+        ("properties", "p[404]=a", "p[500]", "é\u3000", "p[404]=a\np[500]=é\\u3000"),
         ("json", '{"a.b": 1}', "a.b", "2", '{"a.b": 2}'),
         ("json", '{"a": 1}', "b.c", "x", '{"a": 1, "b": {"c": "x"}}'),
         ("properties", "a = 1\r\n", "a", " c:\\x", "a = \\ c:\\\\x\r\n"),
