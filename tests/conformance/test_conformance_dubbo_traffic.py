@@ -103,3 +103,36 @@ async def test_split_warns_exactly_if_warm_up_distorts_the_shares(start_registry
         consumer = await applications.consumer()
         share = (await consumer.do("call", times=1000))["responses"].get("canary", 0) / 1000
         assert share < 0.35 if has_warm_up else share == pytest.approx(0.5, abs=0.1)
+
+
+@pytest.mark.parametrize(
+    ("discovery", "service"),
+    [
+        pytest.param(APPLICATION_LEVEL, "greeter", id="application"),
+        pytest.param(INTERFACE_LEVEL, INTERFACE_SERVICE, id="interface"),
+    ],
+)
+async def test_consumer_notices_that_an_overridden_key_was_deleted(
+    start_registry, tmp_path, discovery, service
+):
+    registry, clients = await start_registry()
+    clients.require("dubbo")
+    rollbook = functools.partial(run_cli, registry)
+    async with Applications(registry.server, tmp_path) as applications:
+        await asyncio.gather(applications.provider("stable"), applications.provider("canary", CANARY))
+        await wait_for_registrations(registry)
+        consumer = await applications.consumer(discovery)
+        target = (service, await find_address(registry, "track"))
+
+        async def tag_and_undo(*undo):
+            # A provider that has a tag receives no untagged calls.
+            await rollbook("override", "set", *target, "--metadata=dubbo.tag=debug", "--metadata=team=shop")
+            await wait_for_providers(consumer, "stable")
+            await rollbook("override", *undo)
+            await wait_for_providers(consumer, "stable", "canary")
+
+        await wait_for_providers(consumer, "stable", "canary")
+        await tag_and_undo("delete", *target)
+        await tag_and_undo("set", *target, "--metadata=dubbo.tag-")
+        await rollbook("split", service, "track=canary", "50%")
+        await tag_and_undo("delete", *target)

@@ -5,10 +5,14 @@ Each instance is changed by its own request, so the usual permissions, limits an
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import asyncio
+import time
+from typing import TYPE_CHECKING, Final
 
 import click
 
+from rollbook.model import ServiceList
+from rollbook.net.http_client import service_url_path
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.services.fetching import fetch_memberships
 from rollbook_common.program.tables import make_visible
@@ -18,6 +22,8 @@ if TYPE_CHECKING:
 
     from rollbook_cli.connection.api_client import ApiClient
     from rollbook_common.api.memberships import Memberships
+
+SYNC_TIMEOUT: Final = 45  # seconds; the initial sync takes 30 by default
 
 
 async def change_all_services(
@@ -37,7 +43,7 @@ async def change_all_services(
     keys: dict[tuple[str, str, str], dict[str, None]] = {}
     failures = []
     for name in names:
-        found = await _look_up(api, name)
+        found = await (_look_up_after_sync if offline else _look_up)(api, name)
         if not found.instances:
             failures.append(
                 f"no instance in Rollbook namespace {api.scope['namespace']} belongs to a pod or address "
@@ -46,7 +52,7 @@ async def change_all_services(
             )
             # Only `offline` stops here. With `online`, a deleted pod must not keep the other pods offline.
             if offline:
-                raise click.ClickException(make_visible(f"{failures[0]} Nothing was changed."))
+                raise click.ClickException(make_visible(f"{failures[-1]} Nothing was changed."))
         if found.incomplete:
             failures.append(f"{name} also has instances in services that you do not have permission to read")
         selected = found.select_to_change(offline=offline)
@@ -64,6 +70,26 @@ async def change_all_services(
     if failures:
         heading = f"not all instances were {'taken offline' if offline else 'brought online'}:"
         raise click.ClickException("\n  ".join([heading, *map(make_visible, failures)]))
+
+
+async def _look_up_after_sync(api: ApiClient, name: str) -> Memberships:
+    found, deadline = await _look_up(api, name), time.monotonic() + SYNC_TIMEOUT
+    if not await _is_syncing(api, found):
+        return found
+    click.echo("Waiting for the registry's initial sync. To act now, name a single service.", err=True)
+    while await _is_syncing(api, await _look_up(api, name)):
+        if time.monotonic() >= deadline:
+            raise click.ClickException("nothing was changed, because the initial sync is still in progress")
+        await asyncio.sleep(0.5)
+    return await _look_up(api, name)
+
+
+async def _is_syncing(api: ApiClient, found: Memberships) -> bool:
+    if found.settled is None and found.instances:  # an older registry reports this only in instance lists
+        namespace, group, service = found.instances[0].service_key
+        listed = await api.for_scope(namespace, group).fetch_json(service_url_path(service), ServiceList)
+        return not listed.settled
+    return found.settled is False
 
 
 async def _look_up(api: ApiClient, name: str) -> Memberships:

@@ -76,9 +76,8 @@ async def split_traffic(
     rows = describe_split(settings, listed)
     print_result(output, rows, lambda: format_split(rows) or f"Service {service} has no traffic split")
     if rows or any(is_dubbo_provider(instance.metadata) for instance in listed.instances):
-        await warn_of_split_callers(
-            api, service, _find_split(settings, listed), _divide_service(settings, listed)
-        )
+        current, shares = _find_split(settings, listed), _divide_service(settings, listed)
+        await warn_of_split_callers(api, service, current, shares, is_change=clear or bool(split))
     if split and RESOURCE_METADATA_KEY not in settings.metadata:
         await warn_of_temporary_records(api, "the traffic split")
 

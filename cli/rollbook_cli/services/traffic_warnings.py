@@ -61,13 +61,13 @@ _SUPPORT_TEXTS: Final = {
 
 
 async def warn_of_split_callers(
-    api: ApiClient, service: str, split: Sequence[Subset], subsets: Sequence[SubsetShare]
+    api: ApiClient, service: str, split: Sequence[Subset], subsets: Sequence[SubsetShare], *, is_change: bool
 ) -> None:
     """Warn about calls that may not follow a service's split. If ``split`` is empty, check only Dubbo."""
     async with _optional_check("which callers follow the split"):
         found = await api.fetch_json(f"{service_url_path(service)}/split-callers", SplitCallers)
         if found.dubbo is not None:
-            _warn_of_dubbo(api, split, found.dubbo)
+            _warn_of_dubbo(api, split, found.dubbo, edit=is_change)
         if not split:
             return
         if found.total:
@@ -87,21 +87,23 @@ async def warn_of_split_callers(
             _warn("the registry has just started, so callers that have not reconnected were not checked.")
 
 
-def _warn_of_dubbo(api: ApiClient, split: Sequence[Subset], report: DubboSplitReport) -> None:
+def _warn_of_dubbo(api: ApiClient, split: Sequence[Subset], report: DubboSplitReport, *, edit: bool) -> None:
     if report.other_services:
         _warn(
             "these providers are also registered in "
             f"{format_count(len(report.other_services), 'other Dubbo service')}, where the split is "
             "different or missing. Each consumer follows the split of the service that it subscribes to. To "
-            "cover all calls, also run:"
+            f"{'cover all calls, also' if edit else 'compare the splits,'} run:"
         )
     words = [word for subset in split for word in (subset.selector, f"{subset.percent:g}%")] or ["--clear"]
+    if not edit:
+        words = []  # either split could be the intended one, so do not suggest overwriting the other
     for namespace, group, service in (other.key for other in report.other_services):
         command = shlex.join(["rollbook", "split", service, *words, *_format_scope(api, namespace, group)])
         click.echo(make_visible(f"  {command}"), err=True)
     if report.incomplete:
         _warn(
-            "this change does not cover all calls, because these providers are also registered in Dubbo "
+            "some calls may be divided differently, because these providers are also registered in Dubbo "
             "services that you do not have permission to read, where the split is different or missing."
         )
     if report.warming_up:

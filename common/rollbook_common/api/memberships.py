@@ -34,11 +34,13 @@ class Memberships(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         name: A name that selects the same instances, such as ``shop/orders-0`` or ``10.0.0.7:20880``.
         incomplete: Whether there are also instances in services that you cannot read.
+        settled: Whether the registry has completed its initial sync. Until then, instances may be missing.
     """
 
     name: str
     instances: list[Membership] = []
     incomplete: bool = False
+    settled: bool | None = None  # older registries omit it
 
     def select_to_change(self, *, offline: bool) -> list[Membership]:
         """Return the instances to take offline, or the instances to bring back.

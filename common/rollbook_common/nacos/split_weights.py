@@ -211,6 +211,15 @@ class SplitWeights:
         return msgspec.structs.replace(instance, weight=weight, metadata=metadata)
 
 
+def pad_dubbo_timestamp(metadata: dict[str, str]) -> dict[str, str]:
+    """Give the timestamp one leading zero per key, so that Dubbo notices when an override loses a key."""
+    registered = restore_metadata(metadata).get("timestamp", "")
+    if not registered.isdecimal():
+        return metadata
+    padded = "0" * len(metadata) + registered
+    return metadata | {"timestamp": padded, _DUBBO_MARKS["timestamp"]: f"{registered}:{padded}"}
+
+
 def make_repeatable(derived: Instance, copies: int) -> Instance:
     """Prepare an instance from `SplitWeights` to be listed ``copies`` times, each with a weight of 1."""
     registered = derived.metadata[SPLIT_WEIGHT_KEY].partition(":")[0]

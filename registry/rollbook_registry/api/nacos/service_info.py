@@ -19,7 +19,7 @@ import msgspec
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT
 from rollbook.model.protect_threshold import reaches_threshold
-from rollbook_common.nacos.split_weights import SplitWeights
+from rollbook_common.nacos.split_weights import SplitWeights, pad_dubbo_timestamp
 from rollbook_common.nacos_client.copy_marks import is_native
 from rollbook_common.program.pausable_computations import finish_steps, split_into_steps
 from rollbook_registry.api.http.services.list_cache import EncodedListCache, insert_instances, select_in_parts
@@ -246,6 +246,10 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         self, key: ServiceKey, grouped_name: str, instance: Instance, *, healthy: bool
     ) -> HostInfo:
         settings, metadata = self._registry.settings, instance.metadata
+        if "dubbo.metadata.revision" in metadata and self._registry.catalog.durable_records.overrides:
+            override = self._registry.catalog.find_override(instance_ref(key, instance))
+            if override is not None and override.metadata:
+                metadata = pad_dubbo_timestamp(metadata)
         return HostInfo(
             instance_id=shown_instance_id(key, instance),
             ip=client_spelled_ip(instance),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import json
 import shlex
@@ -10,11 +11,13 @@ import time
 import msgspec
 import pytest
 from tests.support.console.html_client import visitor
-from tests.support.timeouts import until
+from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.model import Entry
 from rollbook.model.records import NACOS_OVERRIDE_REASON
+from rollbook_cli.services import all_services, fetching
 from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod_report
+from rollbook_common.nacos.split_weights import restore_metadata
 from rollbook_registry.api.nacos.http import instance_overrides
 
 pytestmark = pytest.mark.slow
@@ -256,3 +259,52 @@ async def test_split_warns_while_a_dubbo_provider_warms_up(
         assert ("warming up 1 provider," in result.stderr) == bool(expected)
         assert not expected or f"for up to {expected}." in result.stderr
     assert ("still warming up" in await registry.text(SERVICE_PAGE)) == bool(expected)
+
+
+@pytest.mark.parametrize("is_older_registry", [False, True])
+async def test_offline_waits_for_the_initial_sync(cli, registry, monkeypatch, is_older_registry):
+    lookups = []
+
+    async def fetch(api, name):
+        lookups.append(await fetching.fetch_memberships(api, name))
+        return msgspec.structs.replace(lookups[-1], settled=None) if is_older_registry else lookups[-1]
+
+    monkeypatch.setattr(all_services, "fetch_memberships", fetch)
+    offline = functools.partial(cli, "--at", registry.url, "offline", "--all-services", "10.0.0.1")
+    await register(registry, "greeter", "10.0.0.1")
+    monkeypatch.setattr(all_services, "SYNC_TIMEOUT", 0)
+    assert "initial sync is still in progress" in (await offline(status=1)).stderr
+    assert not list_offline(registry)
+
+    monkeypatch.setattr(all_services, "SYNC_TIMEOUT", TIMEOUT)
+    lookups.clear()
+    command = asyncio.create_task(offline())
+    await until(lambda: len(lookups) > 1)
+    await register(registry, INTERFACE, "10.0.0.1")
+    registry.core.complete_initial_sync()
+    await command
+    assert len(list_offline(registry)) == 2
+
+
+async def test_showing_a_split_never_suggests_overwriting_another(rollbook, registry):
+    await register_provider(registry, "10.0.0.1")
+    await register_provider(registry, "10.0.0.2", track="canary")
+    for service, percent in ((INTERFACE, "10%"), ("greeter", "5%")):
+        await rollbook("split", service, "track=canary", percent)
+        warning = (await rollbook("split", "greeter")).stderr
+        assert warning.endswith(f"To compare the splits, run:\n  rollbook split {INTERFACE}\n")
+
+
+@pytest.mark.parametrize("split", [("--clear",), ("track=canary", "10%")])
+async def test_deleting_an_overridden_key_changes_a_value_for_dubbo(rollbook, registry, split):
+    await register_provider(registry, "10.0.0.1")
+    await rollbook("split", "greeter", *split)
+    timestamps = set()
+    for command in (("set", "--metadata=a=1", "--metadata=b=2"), ("set", "--metadata=a-"), ("delete",)):
+        await rollbook("override", *command, "greeter", "10.0.0.1")
+        (host,) = json.loads(await registry.text("/nacos/v1/ns/instance/list?serviceName=greeter"))["hosts"]
+        (instance,) = (await registry.request("GET", "/services/greeter"))[1]["instances"]
+        assert restore_metadata(host["metadata"]) == instance["metadata"]
+        timestamps.add(host["metadata"]["timestamp"])
+    assert len(timestamps) == 3
+    assert set(map(int, timestamps)) == {int(instance["metadata"]["timestamp"])}

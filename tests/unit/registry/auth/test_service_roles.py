@@ -575,7 +575,8 @@ async def test_offline_in_all_services_fails_if_a_service_is_hidden_or_read_only
 
     target = f"/memberships?name={ADDRESSES[PAYMENTS]}&namespace=prod"
     _, text = await harness.send("dev-reader", "GET", target)
-    assert json.loads(text) == {"name": ADDRESSES[PAYMENTS], "instances": [], "incomplete": False}
+    expected = {"name": ADDRESSES[PAYMENTS], "instances": [], "incomplete": False, "settled": True}
+    assert json.loads(text) == expected
 
 
 async def test_split_warns_about_hidden_dubbo_services_without_naming_them(harness, tmp_path):

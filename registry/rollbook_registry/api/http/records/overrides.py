@@ -169,7 +169,8 @@ class OverridesApi:
         if not name:
             raise bad_value("name", name, "a pod name, pod UID, address, or instance key")
         steps = find_memberships(self._registry.catalog, name, values[parameters.NAMESPACE], can_read)
-        return make_json_response(await run_paced(steps))
+        settled = self._registry.subscriptions.initial_sync_complete  # the sync can end during the search
+        return make_json_response(msgspec.structs.replace(await run_paced(steps), settled=settled))
 
     async def get_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get an instance's override.
