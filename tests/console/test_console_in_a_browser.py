@@ -134,7 +134,7 @@ async def test_slash_key_focuses_the_search_field(registry, page):
     await page.keyboard.press("/")
     await page.keyboard.type("10.0.1.1:9000")
     await page.keyboard.press("Enter")
-    await page.wait_for_url("**/console/search?q=*")
+    await page.wait_for_url("**/console/search?id=*")
     await page.get_by_role("link", name="10.0.1.1:9000").click()
     await expect(page.locator("h1")).to_have_text("10.0.1.1:9000")
 

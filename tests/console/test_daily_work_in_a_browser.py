@@ -70,7 +70,7 @@ async def test_a_day_of_work(registry, browser, tmp_path, locale, compare, histo
     ]
     await check("namespaces")
     await page.get_by_role("link", name="stock.yaml").click()
-    assert await page.locator(".diff .removed, .diff .added").all_inner_texts() == ["-    timeout: 3s\n"]
+    assert await page.locator(".diff .removed, .diff .added").all_inner_texts() == ["+    timeout: 3s\n"]
     await expect(page.locator(".diff .range").first).to_contain_text("CRLF")
     await check("diff")
 

@@ -42,6 +42,8 @@ async def test_a_release_and_a_rotation(registry, browser, tmp_path, locale, pro
         for namespace, content in ((TEST, in_test), (PROD, in_prod)):
             await registry.request("PUT", f"/configs/{name}?namespace={namespace}", data=content.encode())
     page = await browser.new_page(locale=locale)
+    urls = []
+    page.on("request", lambda request: urls.append(request.url))
 
     async def check(name):
         for width in (390, 1280):
@@ -61,7 +63,10 @@ async def test_a_release_and_a_rotation(registry, browser, tmp_path, locale, pro
     await check("choice")
     await page.locator("#promote button.primary").click()
     await expect(page.locator(".diff .added")).to_have_count(5)
+    await expect(page.locator("#text")).to_be_hidden()
     await check("review")
+    await page.locator("#draft summary").click()
+    await expect(page.locator("#text")).to_be_visible()
     await page.locator("button[value=publish]").click()
     await page.wait_for_url("**/orders.yaml")
     assert read(registry) == released
@@ -82,5 +87,6 @@ async def test_a_release_and_a_rotation(registry, browser, tmp_path, locale, pro
     await page.locator("button[value=publish]").click()
     await expect(page.locator("#outcomes .state.good")).to_have_count(2)
     await check("outcomes")
+    assert not [url for url in urls if PASSWORD[:6] in url]
     assert read(registry) == released.replace(PASSWORD, "Spring-Rain43")
     assert read(registry, "stock.yaml") == make_yaml("stock")

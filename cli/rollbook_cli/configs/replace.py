@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 import click
 
 from rollbook.errors import Problem
+from rollbook.model.config_responses import GrayVersions
 from rollbook.model.configs import ConfigKey
+from rollbook.net.http_client import config_url_path
 from rollbook.patterns import compile_wildcards
 from rollbook_cli.configs.changed_lines import print_changed_lines
 from rollbook_cli.configs.content import (
@@ -19,6 +21,7 @@ from rollbook_cli.configs.content import (
     write_config,
 )
 from rollbook_cli.configs.key_commands import dry_run_option
+from rollbook_cli.configs.search import MAX_TEXT_LENGTH, fetch_matches
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import fetch_titles, format_namespace
 from rollbook_cli.subcommand_base import api_command, is_option_given
@@ -39,7 +42,7 @@ if TYPE_CHECKING:
 @click.argument("patterns", metavar="[DATAID]...", nargs=-1)
 @click.option("--all-namespaces", "-A", is_flag=True, help="Replace in all Rollbook namespaces.")
 @click.option("--yes", "-y", is_flag=True, help="Publish without asking for confirmation.")
-@click.option("--force", is_flag=True, help="Publish despite warnings about syntax, quoting or keys.")
+@click.option("--force", is_flag=True, help="Publish despite warnings about syntax, keys or numbers.")
 @dry_run_option
 @note_option
 async def replace_in_configs(
@@ -69,26 +72,32 @@ async def replace_in_configs(
     replacement = Replacement(read_string_argument(old, "OLD"), read_string_argument(new, "NEW"))
     if not replacement.old or replacement.old == replacement.new:
         raise click.UsageError("OLD must not be empty, and must differ from NEW")
-    filters = {"text": replacement.old} | ({} if all_namespaces else {"namespace": api.scope["namespace"]})
+    filters = {} if all_namespaces else {"namespace": api.scope["namespace"]}
     if is_option_given("group"):
         filters["group"] = api.scope["group"]
     changes: dict[str, Callable[[], Awaitable[object]]] = {}
     is_unsafe = False
-    found = await _find_configs(api, filters, patterns)
-    _check_patterns(patterns, found)
-    for name, key in found.items():
-        present = await fetch_formal_text(api, key.data_id, namespace=key.namespace, group=key.group)
+    found = []
+    for name, key, gray in await _find_candidates(api, replacement.old, filters, patterns):
+        details = {"namespace": key.namespace, "group": key.group}
+        if gray != "formal":
+            release = await api.fetch_text(f"{config_url_path(key.data_id)}/gray/{gray}", details)
+            if replacement.old.encode() in release.body:
+                click.echo(
+                    f"Warning: a gray release of {name} also contains OLD, and is not changed", err=True
+                )
+            continue
+        present = await fetch_formal_text(api, key.data_id, **details)
         if present.encrypted_data_key or replacement.old.encode() not in present.text:
             continue
+        found.append(key)
         content, has_warning = _preview(name, replacement, present.text, guess_format(key, present.type))
         is_unsafe |= has_warning
-        details = {"namespace": key.namespace, "group": key.group}
         write = partial(
             write_config, api, key.data_id, content, expected_md5=present.md5, details=details, note=note
         )
         changes[name] = partial(_publish, name, write)
-    for name in await _find_configs(api, filters | {"gray": "true"}, patterns):
-        click.echo(f"Warning: a gray release of {name} also contains OLD, and is not changed", err=True)
+    _check_patterns(patterns, found)
     if not changes:
         raise click.ClickException("no configurations contain OLD" + ("" if all_namespaces else "; try -A"))
     if is_unsafe and not force:
@@ -101,23 +110,34 @@ async def replace_in_configs(
     await change_after_question(changes, question=question, activity="Publishing", result="published")
 
 
-async def _find_configs(
-    api: ApiClient, filters: dict[str, str], patterns: tuple[str, ...]
-) -> dict[str, ConfigKey]:
-    """Return the configurations that match the filters and any of the patterns, by their displayed names."""
+async def _find_candidates(
+    api: ApiClient, old: str, filters: dict[str, str], patterns: tuple[str, ...]
+) -> list[tuple[str, ConfigKey, str]]:
+    """Return the displayed name, key and gray name of each version that may contain the string."""
     titles, matchers = await fetch_titles(api), [compile_wildcards(pattern) for pattern in patterns or "*"]
-    keys = (ConfigKey(info.namespace, info.group, info.data_id) for info in await api.list_configs(filters))
-    return {
-        f"{format_namespace(key.namespace, titles)}/{key.group}/{key.data_id}": key
-        for key in keys
+    # A search cannot find line endings. The list's own filter is no alternative, as it is part of the URL.
+    found = await fetch_matches(api, old[:MAX_TEXT_LENGTH], filters) if old.isprintable() else None
+    if found is not None:
+        versions = [(ConfigKey(m.namespace, m.group, m.data_id), m.gray) for m in found.matches]
+    else:
+        versions = [
+            (ConfigKey(c.namespace, c.group, c.data_id), "formal") for c in await api.list_configs(filters)
+        ]
+        for info in await api.list_configs(filters | {"gray": "true"}):
+            scope = {"namespace": info.namespace, "group": info.group}
+            releases = await api.get(f"{config_url_path(info.data_id)}/gray", GrayVersions, scope)
+            versions += [(ConfigKey(**scope, data_id=info.data_id), r.gray) for r in releases.gray]
+    return [
+        (f"{format_namespace(key.namespace, titles)}/{key.group}/{key.data_id}", key, gray)
+        for key, gray in sorted(versions)
         if any(matches(key.data_id) for matches in matchers)
-    }
+    ]
 
 
-def _check_patterns(patterns: tuple[str, ...], found: dict[str, ConfigKey]) -> None:
+def _check_patterns(patterns: tuple[str, ...], found: list[ConfigKey]) -> None:
     """Reject a name that matches nothing, so that a typo cannot silently leave a configuration unchanged."""
     for pattern in patterns:
-        if not any(compile_wildcards(pattern)(key.data_id) for key in found.values()):
+        if not any(compile_wildcards(pattern)(key.data_id) for key in found):
             raise click.ClickException(
                 f"nothing was published, because no configuration named {pattern} contains the string"
             )
@@ -131,8 +151,9 @@ def _preview(name: str, replacement: Replacement, old: bytes, config_type: str) 
         raise click.ClickException(f"{name}: {problem.detail}") from None
     click.echo(style(name, bold=True))
     print_changed_lines(old, content, config_type)
-    if warning := replacement.find_warning(old, content, config_type):
-        click.echo(f"Warning: {name}: {make_visible(str(warning))}", err=True)
+    warning = replacement.find_warning(old, content, config_type)
+    if message := warning or replacement.find_notice(old):
+        click.echo(f"Warning: {name}: {make_visible(str(message))}", err=True)
     return content, warning is not None
 
 

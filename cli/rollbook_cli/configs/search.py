@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 import click
 import msgspec
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 
     from rollbook_cli.connection.api_client import ApiClient
 
+MAX_TEXT_LENGTH = 500
+
 
 @api_command("search")
 @click.argument("text")
@@ -44,14 +47,25 @@ async def search_configs(api: ApiClient, text: str, output: str, *, all_namespac
 
     Searches all groups unless you set --group. Exits with 1 if nothing matches.
     """
-    query = {"text": read_string_argument(text, "TEXT")}
-    if not query["text"]:
+    wanted, query = read_string_argument(text, "TEXT"), {}
+    if not wanted:
         raise click.UsageError("TEXT is empty; pass a key or a string to search for")
     if not all_namespaces:
         query["namespace"] = api.scope["namespace"]
     if is_option_given("group"):
         query["group"] = api.scope["group"]
-    matches = await _fetch_matches(api, query)
+    found = await fetch_matches(api, wanted, query)
+    if found is None and text != "-":
+        click.echo("Warning: retrying with TEXT in the URL, where proxies can log it", err=True)
+        found = await fetch_matches(api, "", query | {"text": wanted})
+    if found is None:
+        raise click.ClickException("this server is a sidecar, or a registry too old for this search")
+    for name in found.unparsed:
+        click.echo(f"Warning: {name} may define this key, but it has a syntax error", err=True)
+    if found.unsearched:
+        skipped = format_count(found.unsearched, "configuration")
+        click.echo(f"Warning: the search skipped {skipped} that a client has encrypted", err=True)
+    matches = found.matches
     titles = await fetch_titles(api)
     place = (
         ""
@@ -72,26 +86,24 @@ async def search_configs(api: ApiClient, text: str, output: str, *, all_namespac
         raise click.exceptions.Exit(exit_codes.NOT_FOUND)
 
 
-async def _fetch_matches(api: ApiClient, query: dict[str, str]) -> list[ConfigMatch]:
-    matches, unsearched = [], 0
+async def fetch_matches(api: ApiClient, text: str, query: dict[str, str]) -> ConfigMatches | None:
+    """Search without putting the text in a URL. Return ``None`` if the server does not support that."""
+    found, headers = ConfigMatches(), {"Search-Text": quote(text)}
     while True:
         try:
-            page = await api.fetch_json("/config-search", ConfigMatches, query=query, scoped=False)
+            response = await api.send("GET", "/config-search", query=query, headers=headers)
         except RefusedError as error:
-            if error.code != "not_found":
-                raise
-            raise click.ClickException("this server is a sidecar, or a registry too old to search") from None
-        matches += page.matches
-        unsearched += page.unsearched
-        for name in page.unparsed:
-            click.echo(f"Warning: {name} may define this key, but it has a syntax error", err=True)
+            # An older registry ignores the header, and reports that the parameter is missing.
+            if error.code == "not_found" or (error.field == "text" and 0 < len(text) <= MAX_TEXT_LENGTH):
+                return None
+            raise
+        page = api.decode(response, ConfigMatches)
+        found.matches += page.matches
+        found.unparsed += page.unparsed
+        found.unsearched += page.unsearched
         if not page.next:
-            break
+            return found
         query = query | {"after": page.next}
-    if unsearched:
-        skipped = format_count(unsearched, "configuration")
-        click.echo(f"Warning: the search skipped {skipped} that a client has encrypted", err=True)
-    return matches
 
 
 def _format_match(match: ConfigMatch, titles: Mapping[str, str]) -> Iterator[str]:

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-import contextlib
-from typing import NamedTuple
+import re
+from typing import Final, NamedTuple
 
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.phrases import Phrase
-from rollbook_common.configs.keys.comparison import Comparison, UnparsableError
-from rollbook_common.configs.keys.model import KeyedContent
-from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
+from rollbook_common.configs.keys.model import KeyedContent, extend_name
+from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES, LIST, Node
+from rollbook_common.configs.keys.text_edits import GARBLED_IN_PROPERTIES
 from rollbook_common.configs.syntax import check_syntax
+
+# A dot between digits is part of the number, as in 0.5 or 10.0.0.1.
+_STARTS_IN_NUMBER: Final = re.compile(rb"(?<=\d)\d|(?<=\d\.)\d")
+_ENDS_IN_NUMBER: Final = re.compile(rb"(?<=\d)\.?\d")
+_PLACEHOLDER: Final = re.compile(r"\$\{([\w.-]+)")
+_IN_WORD: Final = re.compile(rb"(?<=\w)\w")
 
 
 class Replacement(NamedTuple):
@@ -31,28 +37,62 @@ class Replacement(NamedTuple):
         return check_config_content(content.replace(old, new, count), "the new content")
 
     def find_warning(self, before: bytes, after: bytes, config_type: str) -> Phrase | None:
-        """Warn if the new string breaks the syntax or needs escaping, as " #" does in a YAML value."""
+        """Return the reasons not to publish the new content unless the user insists."""
+        misreading = self._find_misreading(before, after, config_type)
+        line = self._find_line(before, _STARTS_IN_NUMBER, _ENDS_IN_NUMBER)
+        if not line:
+            return misreading
+        number = Phrase("the match on line %(line)s begins or ends inside a number", line=line)
+        return Phrase("%(first)s, and %(second)s", first=misreading, second=number) if misreading else number
+
+    def find_notice(self, before: bytes) -> Phrase | None:
+        """Point out a match inside a word. This is often intended, so it does not prevent publishing."""
+        line = self._find_line(before, _IN_WORD, _IN_WORD)
+        return Phrase("the match on line %(line)s begins or ends inside a word", line=line) if line else None
+
+    def _find_line(self, content: bytes, at_start: re.Pattern[bytes], at_end: re.Pattern[bytes]) -> int:
+        """Return the line of the first occurrence at whose start or end a pattern matches, or 0."""
+        for found in re.finditer(re.escape(self.old.encode()), content):
+            if at_start.match(content, found.start()) or at_end.match(content, found.end()):
+                return content.count(b"\n", 0, found.start()) + 1
+        return 0
+
+    def _find_misreading(self, before: bytes, after: bytes, config_type: str) -> Phrase | None:
+        """Warn if the new string breaks the syntax, renames a key, or needs escaping, like " #" in YAML."""
         findings = check_syntax(after.decode(), config_type)
         if len(findings) > len(check_syntax(before.decode(), config_type)):
             return Phrase("the new content has a syntax error (%(finding)s)", finding=str(findings[-1]))
         if config_type not in KEYED_TYPES:
             return None
-        with contextlib.suppress(UnparsableError):
-            comparison = Comparison(KeyedContent(after, config_type), KeyedContent(before, config_type))
-            for pair in comparison.differences:
-                new, old = (key.scalar if key else None for key in (pair.source, pair.target))
-                if old is None or self.old not in old.value:
-                    continue
-                if pair.source is None:
-                    if self.old in str(pair.part):
-                        return Phrase(
-                            "the name of the key %(key)s would change too", key=comparison.show(pair).name
-                        )
-                    continue
-                intended = old.value.replace(self.old, self.new)
-                if new is None or new.value != intended or (new.is_typed and not old.is_typed):
-                    return Phrase(
-                        "the new value of %(key)s would not be read as written; it needs quotes or escapes",
-                        key=comparison.show(pair).name,
-                    )
+        side = KeyedContent(before, config_type)
+        documents = zip(side.documents, KeyedContent(after, config_type).documents, strict=False)
+        return next(filter(None, (self._check_children(side, old, new, "") for old, new in documents)), None)
+
+    def _check_children(self, side: KeyedContent, before: Node, after: Node, parent: str) -> Phrase | None:
+        # Entries correspond by position, unless the replacement has added or removed keys.
+        by_position = before.kind == LIST or len(before.children) == len(after.children)
+        counterparts = {n if by_position else node.key: node for n, node in enumerate(after.children)}
+        for index, old in enumerate(before.children):
+            new = counterparts.get(index if by_position else old.key)
+            name = extend_name(
+                parent, index if before.kind == LIST else side.mask(old.key_start, old.key_end)
+            )
+            # A user who spells out a whole entry, such as "debug: true", means to change its key.
+            is_spelled_out = side.text[old.key_start : old.end] in self.old
+            if old.key and (new is None or new.key != old.key) and not is_spelled_out:
+                return Phrase("the name of the key %(key)s would change too", key=name)
+            if any(self.old in key and self.old != key for key in _PLACEHOLDER.findall(old.value)):
+                return Phrase("a placeholder in %(key)s would refer to a different key", key=name)
+            if self.old in old.value and (new is None or not self._is_read_as_written(old, new, side.type)):
+                return Phrase(
+                    "the new value of %(key)s would not be read as written; it needs quotes or escapes",
+                    key=name,
+                )
+            if new is not None and (warning := self._check_children(side, old, new, name)):
+                return warning
         return None
+
+    def _is_read_as_written(self, old: Node, new: Node, config_type: str) -> bool:
+        if config_type == "properties" and GARBLED_IN_PROPERTIES.search(self.new):
+            return False
+        return new.value == old.value.replace(self.old, self.new) and (old.is_typed or not new.is_typed)

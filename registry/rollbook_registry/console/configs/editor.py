@@ -31,6 +31,8 @@ from rollbook.model.configs import (
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook.parsers.findings import Finding
 from rollbook.phrases import Phrase
+from rollbook_common.configs.keys.overrides import list_override_warnings
+from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
 from rollbook_common.configs.secret_masking import MASK, guess_format
 from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_common.configs.text_merge import CONFLICT_END, CONFLICT_START, merge_texts
@@ -194,6 +196,7 @@ class Review(NamedTuple):
     changes_something: bool
     can_be_proposed: bool
     has_conflicts: bool
+    overrides: list[Phrase]
 
     def __repr__(self) -> str:
         return f"Review({self.digest})"  # the content may contain secrets
@@ -230,6 +233,7 @@ class EditorView(NamedTuple):
     only_proposes: bool
     proposal: ConfigRecord | None
     share: ClientShare | None
+    is_promotion: bool
     max_note_length: int = MAX_NOTE_LENGTH
     max_highlighted: int = MAX_HIGHLIGHTED_BYTES
 
@@ -501,7 +505,12 @@ class ConfigEditor:
         )
         key = draft.target.config
         old_type = guess_format(key, formal.record.type if formal is not None else type_)
+        overrides = []
+        if request.get_text("compared") and old_type in KEYED_TYPES:
+            size = len(before) + len(draft.content)
+            overrides = await run_by_size(size, list_override_warnings, before, draft.content, old_type)
         return Review(
+            overrides=overrides,
             lines=await run_by_size(
                 len(before) + len(draft.content),
                 compare_texts,
@@ -570,6 +579,7 @@ class ConfigEditor:
             only_proposes=only_proposes,
             proposal=self._center.catalog.proposals.get(key),
             share=share,
+            is_promotion=bool(request.get_text("compared")),
         )
         return await self._renderer.render_large_page(
             "config_edit.html",

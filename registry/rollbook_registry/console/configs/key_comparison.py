@@ -6,7 +6,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
-from rollbook_common.configs.keys.comparison import Comparison, ShownDifference, UnparsableError
+from rollbook_common.configs.keys.comparison import (
+    ADDED,
+    CHANGED,
+    Comparison,
+    Pair,
+    ShownDifference,
+    UnparsableError,
+)
 from rollbook_common.configs.keys.model import KeyedContent
 from rollbook_common.configs.keys.promotion import promote
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
@@ -32,6 +39,7 @@ class KeyComparison(NamedTuple):
         versions: Identifies both versions, because differences are selected by their position in the list.
         error: The reason why the keys cannot be compared, if any.
         is_source_invalid: Whether the error is in the source, as opposed to the target.
+        changed: The number of keys that both sides have, but with different values.
     """
 
     rows: list[ShownDifference]
@@ -39,10 +47,22 @@ class KeyComparison(NamedTuple):
     versions: str
     error: str = ""
     is_source_invalid: bool = False
+    changed: int = 0
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether more than values differ. Environments are expected to have their own values."""
+        return bool(self.error) or self.total > self.changed
 
 
 async def compare_keys(
-    center: ConfigCenter, source: StoredConfig, target: StoredConfig, *, limit: int, reveal: bool = False
+    center: ConfigCenter,
+    source: StoredConfig,
+    target: StoredConfig,
+    *,
+    limit: int,
+    reveal: bool = False,
+    is_summary: bool = False,
 ) -> KeyComparison | None:
     """Return ``None`` if either side is encrypted or has a format without keys."""
     if (sides := _read_sides(center, source, target)) is None:
@@ -54,8 +74,13 @@ async def compare_keys(
             comparison = _parse(sides)
         except UnparsableError as error:
             return KeyComparison([], 0, versions, str(error), error.is_source)
-        rows = [comparison.show(pair, reveal=reveal) for pair in comparison.differences[:limit]]
-        return KeyComparison(rows, len(comparison.differences), versions)
+        pairs = comparison.differences
+        structural = [pair for pair in pairs if pair.change != CHANGED]
+        # Keys that the target lacks come first. Plain list items come last, because they are often hosts.
+        structural.sort(key=lambda pair: (_is_plain_item(pair), pair.change != ADDED))
+        listed = structural if is_summary and structural else pairs
+        rows = [comparison.show(pair, reveal=reveal) for pair in listed[:limit]]
+        return KeyComparison(rows, len(pairs), versions, changed=len(pairs) - len(structural))
 
     return await run_by_size(len(source.content) + len(target.content), compare)
 
@@ -82,6 +107,10 @@ async def draft_promotion(
         return promote(comparison, [pair for number, pair in listed if str(number) in numbers])
 
     return await run_by_size(len(source.content) + len(target.content), edit)
+
+
+def _is_plain_item(pair: Pair) -> bool:
+    return pair.is_item and any(key and key.scalar for key in (pair.source, pair.target))
 
 
 def _read_sides(center: ConfigCenter, *configs: StoredConfig) -> _Sides | None:

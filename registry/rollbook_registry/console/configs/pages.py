@@ -40,6 +40,7 @@ from rollbook_registry.console.framework.rendering import (
     format_namespace,
     make_config_url,
 )
+from rollbook_registry.console.text.line_changes import mark_values
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.config_clients import ClientGroup, group_clients
 from rollbook_registry.console.views.config_text import (
@@ -73,7 +74,7 @@ CONFIGS_PER_PAGE: Final = 40
 ROWS_PER_PAGE: Final = 100
 """The page size of a history or a comparison, either of which can have thousands of rows."""
 
-MAX_DIFFERENCES_PER_ROW: Final = 5
+MAX_DIFFERENCES_PER_ROW: Final = 10
 """Maximum number of keys to list for each configuration in a comparison of namespaces."""
 
 DELETED: Final = "deleted"
@@ -160,6 +161,7 @@ class DiffView(NamedTuple):
     query: dict[str, str]
     keys: KeyComparison | None
     can_promote: bool
+    is_promotion: bool
 
 
 class NamespaceComparison(NamedTuple):
@@ -171,10 +173,15 @@ class NamespaceComparison(NamedTuple):
     only_old: list[ConfigKey]
     only_new: list[ConfigKey]
     different: list[ConfigKey]
+    unreadable: list[ConfigKey]
     equal: int
     pages: PageNumbers
     can_write: Callable[[ConfigKey], bool]
     keys: dict[ConfigKey, KeyComparison | None]
+
+    def needs_attention(self, key: ConfigKey) -> bool:
+        comparison = self.keys.get(key)
+        return comparison is not None and comparison.needs_attention
 
     def list_sections(self) -> Iterator[tuple[str, list[ConfigKey]]]:
         """Yield the title and the rows of each section that appears on the current page."""
@@ -183,9 +190,10 @@ class NamespaceComparison(NamedTuple):
             (gettext("Different"), self.different),
             (gettext("Only in %(old)s", old=format_namespace(self.old)), self.only_old),
             (gettext("Only in %(new)s", new=format_namespace(self.new)), self.only_new),
+            (gettext("Not compared"), self.unreadable),
         ):
             if shown := keys[max(0, start) : max(0, end)]:
-                yield title, shown
+                yield title, sorted(shown, key=lambda key: not self.needs_attention(key))
             start, end = start - len(keys), end - len(keys)
 
 
@@ -196,6 +204,7 @@ class ConfigPages:
         self._renderer = renderer
         renderer.add_global("name_author", lambda record, viewer: name_author(self._center, record, viewer))
         renderer.add_global("present_record", center.present_record)
+        renderer.add_global("mark_values", mark_values)
         self._api = api
         self._diffs = RequestQueue("diffs")
         self._listings = RequestQueue("requests for configuration pages")
@@ -372,14 +381,16 @@ class ConfigPages:
         await self._center.authorize_reader(request.viewer, other)
         async with self._diffs.take_turn():
             old, new = await self._versions.find_sides(other, query.get("from", ""), key, query.get("to", ""))
-            lines = await compare_versions(self._center, request, old, new)
+            are_current = "from" not in query and "to" not in query
+            is_promotion = are_current and other != key
+            before, after = (new, old) if is_promotion else (old, new)  # show what the target would get
+            lines = await compare_versions(self._center, request, before, after)
             keys, reveal = None, reveals_secrets(request)
             if other != key:
                 keys = await compare_keys(self._center, old, new, limit=MAX_DIFFERENCES, reveal=reveal)
             sides = _name_side(old, other != key), _name_side(new, other != key)
-            are_current = "from" not in query and "to" not in query
             can_promote = are_current and _can_change(self._center, request, key, PROPOSE)
-            view = DiffView(other, key, *sides, lines, query, keys, can_promote)
+            view = DiffView(other, key, *sides, lines, query, keys, can_promote, is_promotion)
             return await self._renderer.render_large_page(
                 "config_diff.html", view, diff=lines, viewer=request.viewer, path=request.http.path
             )
@@ -399,17 +410,26 @@ class ConfigPages:
         # Avoid set operations, which would discard the order and make sorting expensive.
         old_configs = {config.key.config[1:]: config async for config in paced(before)}
         new_names = {config.key.config[1:] async for config in paced(after)}
-        only_old = [
-            config.key.config async for config in paced(before) if config.key.config[1:] not in new_names
-        ]
-        only_new, different = [], {}
+        only_old, only_new, unreadable = list[ConfigKey](), list[ConfigKey](), list[ConfigKey]()
+
+        def add_unmatched(key: ConfigKey, other: str, missing: list[ConfigKey]) -> None:
+            # Only the permission decides, so the page does not reveal whether a counterpart exists.
+            is_known = self._center.access.can_read(request.viewer, key._replace(namespace=other))
+            (missing if is_known else unreadable).append(key)
+
+        async for config in paced(before):
+            if config.key.config[1:] not in new_names:
+                add_unmatched(config.key.config, new, only_old)
+        different, equal = {}, 0
         async for config in paced(after):
             counterpart = old_configs.get(config.key.config[1:])
             if counterpart is None:
-                only_new.append(config.key.config)
+                add_unmatched(config.key.config, old, only_new)
             elif counterpart.record.md5 != config.record.md5:
                 different[config.key.config] = counterpart, config
-        total = len(only_old) + len(only_new) + len(different)
+            else:
+                equal += 1
+        total = len(unreadable) + len(only_old) + len(only_new) + len(different)
         view = NamespaceComparison(
             old=old,
             new=new,
@@ -417,7 +437,8 @@ class ConfigPages:
             only_old=await run_paced(sort_in_steps(only_old)),
             only_new=await run_paced(sort_in_steps(only_new)),
             different=await run_paced(sort_in_steps(list(different))),
-            equal=len(after) - len(only_new) - len(different),
+            unreadable=await run_paced(sort_in_steps(unreadable)),
+            equal=equal,
             pages=paginate(total, page=request.get_page_number(), size=ROWS_PER_PAGE),
             can_write=partial(_can_change, self._center, request, access=PROPOSE),
             keys={},
@@ -425,7 +446,7 @@ class ConfigPages:
         async with self._diffs.take_turn():
             for key in view.different[view.pages.slice()]:
                 view.keys[key] = await compare_keys(
-                    self._center, *different[key], limit=MAX_DIFFERENCES_PER_ROW
+                    self._center, *different[key], limit=MAX_DIFFERENCES_PER_ROW, is_summary=True
                 )
         return self._render(request, "config_compare.html", view)
 

@@ -29,6 +29,7 @@ from rollbook_registry.console.framework.action_form import compute_version
 from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.recent_searches import SEARCH_PATH, get_search_text
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
 from rollbook_registry.console.views.config_text import compare_texts
 
@@ -79,11 +80,16 @@ class ConfigReplacement:
         self._queue = RequestQueue("replacements")
 
     def make_pages(self) -> list[Page]:
-        return [Page("GET", REPLACE_PATH, self.show_form), Page("POST", REPLACE_PATH, self.handle_form)]
+        return [
+            Page("GET", REPLACE_PATH, self.show_form),
+            Page("GET", f"{SEARCH_PATH}/replace", self.show_form),  # receives the cookie with the search term
+            Page("POST", REPLACE_PATH, self.handle_form),
+        ]
 
     async def show_form(self, request: PageRequest) -> web.Response:
         self._center.check_enabled()
-        values = FormValues({"old": request.get_text("old"), "namespace": request.namespace})
+        old = request.get_text("old") or get_search_text(request)
+        values = FormValues({"old": old, "namespace": request.namespace})
         return await self._render(request, ReplaceView(values, self._sessions.make_form_token(request.http)))
 
     async def handle_form(self, request: PageRequest) -> web.Response:
@@ -168,4 +174,5 @@ def _preview(
     return change._replace(
         lines=[line for line in lines if line.tone in {"added", "removed"}],
         warning=replacement.find_warning(config.content, content, config_type),
+        notice=replacement.find_notice(config.content),
     )

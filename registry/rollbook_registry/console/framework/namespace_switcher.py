@@ -93,6 +93,10 @@ async def build_switcher(
         path = next((f"/console/{kind}s" for kind in ("config", "service") if kind in section), "/console")
         query = {}
     chosen = query.pop("namespace", None)
+    if request.path.startswith("/console/configs/") and request.query.get("from_namespace"):
+        # A promotion changes its target, so the header must not keep showing the source.
+        target = request.path.split("/")[3]
+        chosen = target if target in choices else None
     query.pop("page", None)
     is_refresh = REFRESH_HEADER in request.headers
     if chosen is not None:

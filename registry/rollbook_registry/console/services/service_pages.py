@@ -36,6 +36,7 @@ from rollbook_registry.configs.content_search import ContentSearch
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADER
 from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.recent_searches import SEARCH_PATH, get_search_text, start_search
 from rollbook_registry.console.framework.rendering import format_address, format_namespace, make_service_url
 from rollbook_registry.console.text.translation import translate
 from rollbook_registry.console.views.incidents import Incident, group_incidents
@@ -99,6 +100,7 @@ class SearchResults(NamedTuple):
     deleted_configs: list[ConfigKey]
     has_more_deleted: bool
     config_error: str
+    query: dict[str, str]
 
 
 class OverviewPage(NamedTuple):
@@ -135,7 +137,8 @@ class ServicePages:
             Page("GET", "/console/new-service", self.name_service),
             Page("GET", "/console/nodes", self.show_nodes),
             Page("GET", "/console/nodes/{node}", self.show_node),
-            Page("GET", "/console/search", self.show_search),
+            Page("GET", SEARCH_PATH, self.show_search),
+            Page("POST", SEARCH_PATH, start_search),
         ]
 
     async def show_overview(self, request: PageRequest) -> web.Response:
@@ -325,7 +328,7 @@ class ServicePages:
         return scan
 
     async def show_search(self, request: PageRequest) -> web.Response:
-        found = Findings(request.get_text("q"))
+        found = Findings(get_search_text(request))
         catalog, in_scope = self._registry.catalog, limit_to_namespace(request.can_read, request.namespace)
         await run_paced(found.search_steps(catalog, in_scope, self._find_down(request)))
         removed: list[PastEvent] = []
@@ -359,6 +362,7 @@ class ServicePages:
             deleted_configs=deleted[:MAX_FOUND],
             has_more_deleted=len(deleted) > MAX_FOUND,
             config_error=error,
+            query={name: request.get_text(name) for name in ("q", "id")},
         )
         return self._renderer.render_page("search.html", view, viewer=request.viewer, path="/console/search")
 

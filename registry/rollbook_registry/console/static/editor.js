@@ -106,6 +106,7 @@ for (const link of document.querySelectorAll("[data-go-to-error]")) {
     // Columns count characters, whereas the selection counts UTF-16 code units.
     const head = [...(lines[line - 1] ?? "")].slice(0, column - 1).join("");
     const start = [...lines.slice(0, line - 1), head].join("\n").length;
+    text.closest("details")?.setAttribute("open", "");
     text.focus();
     text.setSelectionRange(start, start);
     text.scrollTop = Math.max(0, ((line - 5) * text.scrollHeight) / lines.length);

@@ -44,6 +44,11 @@ def find_changes(old: str, new: str) -> tuple[list[Span], list[Span]]:
     return removed, added
 
 
+def mark_values(old: str | None, new: str | None) -> Sequence[str | None]:
+    """Mark the parts in which two values differ."""
+    return list(map(mark_spans, (old, new), find_changes(old, new))) if old and new else (old, new)
+
+
 def _trim(old: str, new: str, old_at: int, new_at: int) -> tuple[Span, Span]:
     """Return the spans that remain without the common prefix and suffix, given where the texts start."""
     prefix = count_equal(old, new)

@@ -360,7 +360,7 @@ async def test_every_console_form_is_audited(registry, trail):
     entrance = next(h.__self__ for h in handlers if isinstance(getattr(h, "__self__", None), ConsoleEntrance))
     forms = [p.path.format(**NAMES) for p in entrance._load_console()._pages if p.method == "POST"]
     for path in forms:
-        if not re.search("login|logout|first-administrator|/account", path):
+        if not re.search("login|logout|first-administrator|/account|/search", path):
             await registry.exchange("POST", path, headers={"Origin": registry.url})
             ((identity, action, _, result),) = trail.take()
             assert (identity, action in ACTIONS, result) == ("anonymous", True, "denied"), path

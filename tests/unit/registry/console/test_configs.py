@@ -95,8 +95,9 @@ async def test_two_namespaces_are_compared(registry, ann):
     figures = re.findall(r"<dt>(.+?)</dt><dd>(.+?)</dd>", page)
     assert figures == [("Identical", "1"), ("Different", "1"), ("Only in public", "0"), ("Only in test", "1")]
     page = await ann.open("/console/configs/test/DEFAULT_GROUP/app.yaml/diff?from_namespace=public")
-    assert "-a: 1" in strip_spans(page)
-    assert "+a: 2" in strip_spans(page)
+    assert "+a: 1" in strip_spans(page)
+    assert "-a: 2" in strip_spans(page)
+    assert 'data-namespace="test"' in page
 
 
 def read_config(registry, data_id="app.yaml", namespace="public"):

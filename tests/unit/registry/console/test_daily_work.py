@@ -183,6 +183,6 @@ async def test_keys_are_compared_without_revealing_a_secret(registry, ann):
     await put(registry, "a: [", "app.yaml?namespace=test")
     await put(registry, "a: 1", "app.yaml")
     page = await ann.open("/console/configs/compare?from=test&to=public")
-    assert re.findall(r'"Key"><code>(.*?)</code>', page) == ["a", "pem", "••••••", "b"]
+    assert re.findall(r'"Key"><code>(.*?)</code>', page) == ["pem", "••••••", "b"]
     assert "MIIEow" not in page
     assert "Only the lines are compared, because the content in test cannot be parsed: line 1" in page

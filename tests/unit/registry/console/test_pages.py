@@ -195,8 +195,8 @@ async def test_any_two_configurations_are_compared(registry):
     path = "/console/configs/public/DEFAULT_GROUP/a.yaml/diff?from_data_id=b.yaml&from_group=G"
     _, text, _ = await fetch(registry, path)
     text = re.sub(r"</?(?:span|mark)[^>]*>", "", text)  # syntax highlighting
-    assert "-a: 2" in text
-    assert "+a: 1" in text
+    assert "+a: 2" in text
+    assert "-a: 1" in text
 
 
 @pytest.mark.slow

@@ -210,3 +210,69 @@ async def test_searches_share_a_limited_cache_that_follows_changes(registry, ann
     await registry.request("DELETE", "/configs/other.yaml")
     monkeypatch.setattr(key_index, "KeyedContent", None)  # parsing again would fail
     assert (await registry.request("GET", "/config-search?text=REDIS_HOST"))[1]["matches"]
+
+
+@pytest.mark.parametrize(
+    ("old", "message", "is_selected"),
+    [("redis", "would change too", False), ("10.0.0.1", "inside a number", False), ("shop", "a word", True)],
+)
+async def test_a_doubtful_match_is_pointed_out(registry, ann, old, message, is_selected):
+    await put(registry, "redis:\n  host: 10.0.0.15\n  name: workshop\n")
+    await ann.open(REPLACE)
+    assert message in await ann.submit(REPLACE, old=old, new="x", step="review")
+    assert any(name.startswith("take.") for name in ann.form(REPLACE)) == is_selected
+
+
+async def test_search_terms_stay_out_of_urls_and_earlier_results_can_be_reopened(registry, ann):
+    await put(registry, "password: hunter&=;密\n")
+    await ann.open("/console/search")
+    page, first = await ann.submit("/console/search", q="hunter&=;密"), ann.path
+    assert "hunter" not in first + "".join(re.findall(r'href="[^"]*', page))
+    await ann.submit("/console/search", q="other")
+    await ann.open(re.search(r'href="([^"]*)">Replace', await ann.open(first))[1])
+    assert ann.form(REPLACE)["old"] == "hunter&=;密"
+    await ann.submit("/console/search", q="x" * 4000)
+    assert ann.status == 400
+
+
+async def test_missing_keys_come_first_and_different_values_are_collapsed(registry, ann):
+    for name, extra in (("test", "timeout: 3s\n"), ("prod", "")):
+        hosts = "".join(f"k{n}: {name}\nl{n}: [{name}]\n" for n in range(12))
+        await put(registry, hosts + extra, f"z.yaml?namespace={name}")
+        await put(registry, f"url: jdbc:mysql://{name}/<shop>\n", f"a.yaml?namespace={name}")
+    page = await ann.open("/console/configs/compare?from=test&to=prod")
+    shown, _, collapsed = page.partition("<details><summary>Only values differ: 1")
+    assert re.search(r'"Key"><code>(.*?)</code>', shown)[1] == "timeout"
+    assert "//<mark>prod</mark>/&lt;shop&gt;" in collapsed
+
+
+@pytest.mark.parametrize(
+    ("target", "message"), [("slave1: a\n", "spelled differently"), ("slave_1: a\n" * 2, "cannot be parsed")]
+)
+async def test_spellings_and_duplicate_keys_are_shown_but_not_offered(registry, ann, target, message):
+    await put(registry, "slave_1: a\n", "app.yaml?namespace=test")
+    await put(registry, target)
+    for path in (DIFF, "/console/configs/compare?from=test&to=public"):
+        assert message in await ann.open(path)
+        assert not re.search('name="take"|Only values differ', ann.text)
+
+
+async def test_the_review_of_a_promotion_warns_of_an_override_and_hides_the_editor(registry, ann):
+    later = "---\nspring.config.activate.on-profile: prod\na: 3\n"
+    await put(registry, "a: 2\n" + later, "app.yaml?namespace=test")
+    await put(registry, "a: 1\n" + later)
+    await ann.open(DIFF)
+    for page in (await choose(ann, 0), await ann.submit(step="review")):
+        assert "effective value of a is unchanged" in page
+        assert '<details id="draft">' in page
+
+
+@pytest.mark.parametrize("query", ["from=public&to=prod", "from=prod&to=public"])
+async def test_a_comparison_does_not_tell_whether_an_unreadable_configuration_exists(start, query):
+    registry = await start_with_team(start)
+    async with visitor(registry) as ann:
+        await ann.log_in("ann", SECRET)
+        page = await ann.open(f"/console/configs/compare?{query}")
+        assert re.findall(r"<dt>(.+?)</dt><dd>[^0]", page) == ["Not compared"]
+        await put(registry, "a: 2\n", "app.yaml?namespace=prod", token=registry.root)
+        assert await ann.open(ann.path) == page

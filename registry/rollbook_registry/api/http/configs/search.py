@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote
 
 from rollbook.errors import bad_size, missing_value
 from rollbook.patterns import WILDCARD
@@ -35,12 +36,12 @@ def _check_text(text: str) -> str:
 
 TEXT: Final = RouteParameter(
     name="text",
-    description="A string or a dotted key such as `spring.redis.host`. The case of ASCII letters is ignored.",
+    description="A string or a dotted key such as `spring.redis.host`. The case of ASCII letters is ignored. "
+    "To keep a secret out of access logs, send it percent-encoded in the `Search-Text` header instead.",
     schema={"type": "string", "minLength": 1, "maxLength": MAX_TEXT_LENGTH},
     parse_value=_check_text,
     default="",
     example="spring.redis.host",
-    is_required=True,
 )
 
 
@@ -72,16 +73,17 @@ class ConfigSearchApi:
         """
         self._center.check_enabled()
         identity = await request.authenticate()
-        if not values[TEXT]:
+        text = values[TEXT] or _check_text(
+            unquote(request.headers.get("Search-Text", "").encode(errors="replace"))
+        )
+        if not text:
             raise missing_value("text", "a string or a dotted key to search for")
         scope = ConfigFilter(
             namespace=values[parameters.NAMESPACE_FILTER], group=values[GROUP_PATTERN] or WILDCARD
         )
-        page = await self._search.search(
-            identity, values[TEXT], scope, after=values[AFTER], limit=MATCHES_PER_PAGE
-        )
+        page = await self._search.search(identity, text, scope, after=values[AFTER], limit=MATCHES_PER_PAGE)
         if not page.matches:
             self._center.access.check_reads_any(identity)
         if not page.next:
             await check_not_corrupted(self._center, scope, identity)
-        return make_json_response(page)
+        return make_json_response(page, headers={"Vary": "Search-Text"})

@@ -1,0 +1,46 @@
+"""Keeps search terms, which can be passwords, out of URLs and therefore out of access logs.
+
+The URL of the results names an entry in a short-lived cookie. Unlike the response to a POST, that page can be
+reloaded and returned to, on any replica.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import TYPE_CHECKING, Final
+from urllib.parse import parse_qsl, quote
+
+from aiohttp import web
+
+from rollbook.errors import bad_size
+from rollbook_registry.console.framework.forms import read_form
+from rollbook_registry.console.framework.sessions_and_csrf import get_scheme
+
+if TYPE_CHECKING:
+    from rollbook_registry.console.framework.page_types import PageRequest
+
+SEARCH_PATH: Final = "/console/search"
+_COOKIE: Final = "rollbook-searches"
+_MAX_BYTES: Final = 3000
+
+
+async def start_search(request: PageRequest) -> web.Response:
+    text, name = quote((await read_form(request.http)).get_text("q")), secrets.token_hex(4)
+    if len(text) > _MAX_BYTES:
+        raise bad_size("q", f"{len(text)} bytes", f"at most {_MAX_BYTES} bytes after URL encoding")
+    # Keep as many complete earlier entries as fit.
+    earlier = request.http.cookies.get(_COOKIE, "")[: _MAX_BYTES - len(text)].rpartition("&")[0]
+    response = web.Response(status=303, headers={"Location": f"{SEARCH_PATH}?id={name}"})
+    value, secure = (
+        f"{name}={text}&{quote(earlier, safe='%&=/', errors='replace')}&",
+        get_scheme(request.http) == "https",
+    )
+    response.set_cookie(
+        _COOKIE, value, path=SEARCH_PATH, max_age=900, httponly=True, samesite="Lax", secure=secure
+    )
+    return response
+
+
+def get_search_text(request: PageRequest) -> str:
+    searches = dict(parse_qsl(request.http.cookies.get(_COOKIE, "")))
+    return request.get_text("q") or searches.get(request.get_text("id"), "")

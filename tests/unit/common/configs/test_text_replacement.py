@@ -1,0 +1,36 @@
+"""The replacements that stop unless the user insists."""
+
+from __future__ import annotations
+
+import pytest
+
+from rollbook_common.configs.text_replacement import Replacement
+
+
+@pytest.mark.parametrize(
+    ("config_type", "content", "old", "new", "warning"),
+    [
+        ("yaml", "spring:\n  redis:\n    port: 1\n", "redis", "cache", "key spring.redis would"),
+        ("yaml", "redis: {}\n", "redis:", "cache:", "key redis would"),
+        ("yaml", "a: 1\n---\nr:\n- redis: 1\n", "redis", "Redis", "key r[0].redis would"),
+        ("properties", "spring.redis.port=1", "spring.redis", "cache", "would change too"),
+        ("json", '{"redis": {"port": 1}}', "redis", "cache", "would change too"),
+        ("yaml", "a: ${spring.redis.host}", "redis", "cache", "a different key"),
+        ("yaml", "a: ${HOST:redis}", "redis", "cache", ""),
+        ("yaml", "r: [a, old]", "old", "b, c", "not be read as written"),
+        ("properties", "a=old", "old", "a\u3000b", "not be read as written"),
+        ("text", "10.0.0.1\n10.0.0.15", "10.0.0.1", "10.0.0.2", "line 2 begins or ends inside a number"),
+        ("text", "110.0.0.1", "10.0.0.1", "10.0.0.2", "inside a number"),
+        ("text", "0.5", "5", "6", "inside a number"),
+        ("text", "1.2.3", "1.2", "1.3", "inside a number"),
+        ("yaml", "db1: db12", "db1", "db2", "change too, and the match"),
+        ("text", "10.0.0.1:80,10.0.0.1.", "10.0.0.1", "10.0.0.2", ""),
+        ("text", "10.0.0.15", "10.0.0.", "10.0.1.", ""),
+        ("yaml", "port: 80\n", "port: 80", "port: 81", ""),
+        ("yaml", "debug: true\na: 1\n", "debug: true", "", ""),
+    ],
+)
+def test_changes_to_keys_and_to_parts_of_numbers_are_reported(config_type, content, old, new, warning):
+    replacement, before = Replacement(old, new), content.encode()
+    found = replacement.find_warning(before, replacement.apply(before), config_type)
+    assert warning in str(found) if warning else found is None
