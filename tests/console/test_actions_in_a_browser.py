@@ -48,6 +48,7 @@ async def test_instance_can_be_taken_offline_with_the_keyboard(start, page):
 
 
 async def test_address_can_be_taken_offline_in_all_services(registry, page):
+    registry.core.complete_initial_sync()
     for service in ("greeter", "providers:shop.Greeter::"):
         entry = Entry(service=service, ip="10.0.0.7", port=20880)
         registry.core.register_http_instance(http_lease_id(entry), entry)

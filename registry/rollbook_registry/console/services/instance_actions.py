@@ -140,10 +140,14 @@ class InstanceActions:
     async def open_all_services(self, request: PageRequest, *, offline: bool) -> Action:
         """Take an instance's pod or address offline, or bring it back, in all of its services."""
         service, ref = read_instance(request)
+        is_settled = self._registry.subscriptions.initial_sync_complete
         found = await run_paced(list_instance_memberships(self._registry.catalog, ref, request.can_read))
         refs = [make_ref(each.service_key, each.key) for each in found.select_to_change(offline=offline)]
 
         def make_calls(values: FormValues) -> list[ApiCall]:
+            if offline and not is_settled:
+                detail = Phrase("the registry has just started and may not know all services; try again soon")
+                raise Problem("conflict", detail)
             reason, operation = values.get_text("reason"), "offline" if offline else "online"
             body = {"reason": reason} if reason and offline else None
             return [make_service_call(operation, each.service_key, body, instance=each.key) for each in refs]

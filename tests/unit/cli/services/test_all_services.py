@@ -203,6 +203,15 @@ async def test_change_in_one_service_names_the_other_services(rollbook, registry
     assert (await rollbook("online", "greeter", "10.0.0.1")).stderr == ""
 
 
+async def test_console_changes_nothing_during_the_initial_sync(start):
+    registry = await start(remove_after=600.0)
+    await register_provider(registry, "10.0.0.1")
+    async with visitor(registry) as browser:
+        await browser.open(f"{PAGE}/offline/all")
+        assert "may not know all services" in await browser.submit()
+    assert not list_offline(registry)
+
+
 async def test_console_takes_an_address_offline_in_all_services_and_brings_it_back(registry):
     for ip in ("10.0.0.1", "10.0.0.2"):
         await register_provider(registry, ip)
