@@ -130,6 +130,8 @@ registry:
     enabled: true
     # -- Serve the Nacos HTTP API at `/nacos` on port 8848, and send UDP pushes to Nacos 1.x clients.
     http: true
+    # -- Additional path for the Nacos HTTP API, such as `/`, for clients that set `contextPath`.
+    contextPath: ""
     # -- Require Nacos clients to log in. If disabled, any client can register and modify instances that do not belong to a pod. Instances that belong to a pod or to the operator are always protected.
     auth: false
     adminPassword:

@@ -2010,3 +2010,8 @@ def test_the_registry_counts_as_local_unless_its_etcd_is_external(objects):
     found = objects()
     assert find_local_registry(found) == flags_of(found, "Deployment/rollbook-operator")["--registry"]
     assert find_local_registry(objects(EXTERNAL_ETCD)) is None
+
+
+def test_the_context_path_reaches_the_registry(objects):
+    found = objects({"registry": {"nacos": {"contextPath": "/"}}})
+    assert flags_of(found, "StatefulSet/rollbook-registry")["--nacos-context-path"] == "/"

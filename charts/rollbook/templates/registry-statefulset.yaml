@@ -102,6 +102,9 @@ spec:
             {{- if not .Values.registry.nacos.enabled }}
             - --nacos-grpc=false
             {{- end }}
+            {{- with .Values.registry.nacos.contextPath }}
+            - --nacos-context-path={{ . }}
+            {{- end }}
             - --nacos-auth={{ .Values.registry.nacos.auth }}
             {{- if .Values.registry.nacos.adminPassword.existingSecret }}
             - --nacos-admin-password-file=/etc/rollbook/nacos/password

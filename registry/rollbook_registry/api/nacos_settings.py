@@ -3,9 +3,26 @@
 from __future__ import annotations
 
 import dataclasses
+import re
+from functools import cached_property
+from typing import Final
 
+from rollbook.errors import bad_value
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.runtime.settings_group import SettingsGroup
+
+NACOS_PREFIX: Final = "/nacos"
+
+_CONTEXT_PATH: Final = re.compile(r"(/(?!v[123](/|$))[\w-][\w.-]*)*", re.ASCII)
+
+# The Nacos API authenticates every request whose path starts like its context path, so that first segment
+# must not be shared with another route. A test compares this pattern with the registered routes.
+_RESERVED_PATH: Final = re.compile(
+    r"/(client-problems|cluster|config-(deliveries|errors|mismatches|proposals|rollouts|search)|configs"
+    r"|console|definitions|disagreements|drift|events|failures|healthz|installation|instances|memberships"
+    r"|metrics|nacos|namespaces|openapi\.json|outages|overrides|peers|permissions|persistent-instances"
+    r"|prometheus|quotas|readyz|rejections|relay|roles|services|session|settings|status|timeline|users)/"
+)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -42,6 +59,11 @@ class NacosSettings(SettingsGroup):
         help="Whether to serve the Nacos HTTP API under /nacos on --http-port, and to push changes to Nacos "
         "1.x clients over UDP.",
         danger="Without --nacos-auth, any client can register instances that do not belong to a pod.",
+    )
+    nacos_context_path: str = setting(
+        NACOS_PREFIX,
+        "Additional path under which the Nacos HTTP API is served, such as / or /registry. Set it to the "
+        "contextPath of your Nacos clients. The API always remains available under /nacos.",
     )
     max_nacos_updates: int = setting(
         10_000,
@@ -107,6 +129,41 @@ class NacosSettings(SettingsGroup):
         maximum=1_000_000,
         danger="Many clients can share one IP address behind a node's NAT.",
     )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for prefix in set(self.nacos_prefixes) - {NACOS_PREFIX}:
+            if not _CONTEXT_PATH.fullmatch(prefix):
+                accepted = "/ or a path of letters, digits, '.', '_', and '-', with no segment v1, v2, or v3"
+                raise bad_value("--nacos-context-path", self.nacos_context_path, accepted)
+            if reserved := _RESERVED_PATH.match(f"{prefix}/"):
+                accepted = f"a path outside /{reserved[1]}, which Rollbook already uses"
+                raise bad_value("--nacos-context-path", self.nacos_context_path, accepted)
+
+    @cached_property
+    def nacos_prefixes(self) -> tuple[str, ...]:
+        """The context paths without a trailing slash, longest first. The root is an empty string."""
+        configured = f"/{self.nacos_context_path.removeprefix('/')}".removesuffix("/")
+        return tuple(sorted({NACOS_PREFIX, configured}, key=len, reverse=True))
+
+    @cached_property
+    def nacos_subtrees(self) -> tuple[str, ...]:
+        """The paths that belong entirely to the Nacos HTTP API, each with a trailing slash."""
+        if "" in self.nacos_prefixes:
+            # /prometheus is omitted because it belongs to the native API.
+            return (f"{NACOS_PREFIX}/", "/v1/", "/v2/", "/v3/", "/actuator/", "/serverlist/")
+        # The console API of Nacos 3 has no context path.
+        return (*(f"{prefix}/" for prefix in self.nacos_prefixes), "/v3/console/", "/v3/auth/")
+
+    @cached_property
+    def nacos_metrics_paths(self) -> frozenset[str]:
+        """The aliases of ``/metrics``, which are exempt from the same checks."""
+        return frozenset(f"{prefix}/actuator/prometheus" for prefix in self.nacos_prefixes)
+
+    def strip_nacos_prefix(self, path: str) -> str:
+        """Return a request path as it appears in the Nacos routing table."""
+        prefix = next((each for each in self.nacos_prefixes if f"{path}/".startswith(f"{each}/")), "")
+        return path.removeprefix(prefix).removesuffix("/")
 
     @property
     def serves_nacos_http(self) -> bool:

@@ -164,6 +164,8 @@ class RegistryComponents:
             TransportMetrics(metrics),
             clock=time.monotonic,
             serves_grpc=settings.serves_nacos_grpc,
+            nacos_subtrees=settings.nacos_subtrees,
+            nacos_metrics_paths=settings.nacos_metrics_paths,
             count_refusal=self.api.metrics.count_refusal,
             record_rejection=self.api.metrics.rejections.record_rejection,
             note_overload=self.registry.note_overload,

@@ -472,6 +472,7 @@ class RegistryServer(RegistryComponents):
             roles=self.roles,
             is_healthy=self.is_healthy,
             authenticator=authenticator,
+            metrics=self.metrics,
         )
         self._start_task(api.instance_overrides.clean_up_overrides(), "Nacos overrides")
         return api

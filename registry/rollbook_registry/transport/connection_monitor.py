@@ -47,6 +47,9 @@ OVERLOADED: Final = "overloaded"
 MIN_WAITING: Final = 16
 """The number of connections that can always wait for admission, even if they use spare file descriptors."""
 
+PROBE_PATHS: Final = frozenset({"/healthz", "/readyz", "/metrics"})
+"""Paths that are served even at the connection limit, so that Kubernetes does not restart a busy registry."""
+
 LINGER_TIMEOUT: Final = 1.0
 """Seconds to keep reading and discarding input after the last response.
 
@@ -62,6 +65,8 @@ class ConnectionMonitor:
         *,
         clock: Callable[[], float],
         serves_grpc: bool,
+        nacos_subtrees: tuple[str, ...],
+        nacos_metrics_paths: frozenset[str],
         count_refusal: Callable[[str], None],
         record_rejection: Callable[[Problem, str], None],
         note_overload: Callable[[str], None],
@@ -109,6 +114,9 @@ class ConnectionMonitor:
         self._update_now()
         self.tcp_keepalive = settings.tcp_keepalive
         self.url_budget = UrlBudget()
+        self.nacos_subtrees = nacos_subtrees
+        self.probe_paths = PROBE_PATHS | nacos_metrics_paths
+        self.probe_lines = frozenset(b"GET %b HTTP/1.1" % path.encode() for path in self.probe_paths)
         self.wrong_protocols = WrongProtocolLog(metrics, clock)
         self.plaintext_counts = dict.fromkeys(HttpPortKind, 0)
         self.checks: list[Callable[[float], None]] = []

@@ -36,11 +36,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.connections")
 
-PROBE_PATHS: Final = frozenset({"/healthz", "/readyz", "/metrics"})
-"""Paths that are served even at the connection limit, so that Kubernetes does not restart a busy registry."""
-
-_PROBE_LINES: Final = frozenset(b"GET %b HTTP/1.1" % path.encode() for path in PROBE_PATHS)
-
 MAX_BATCHED_RESPONSE: Final = 16 * 1024
 """Responses larger than this many bytes are sent immediately, so that they don't accumulate in memory."""
 
@@ -116,7 +111,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         self._head_expected = True
         self._input_ignored = False
         self._linger_timer: asyncio.TimerHandle | None = None
-        self._paths_despite_refusal = PROBE_PATHS
+        self._paths_despite_refusal = monitor.probe_paths
         self.on_lost: Callable[[], None] | None = None
         self.remaining_allowance: int | None = None
 
@@ -134,7 +129,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         if response is not None:
             self._last_response_at = self._loop.time()
             if self._head_expected:
-                self._note_request(is_probe=request.request_line in _PROBE_LINES)
+                self._note_request(is_probe=request.request_line in self.monitor.probe_lines)
         return response
 
     def _note_request(self, *, is_probe: bool) -> None:
@@ -192,7 +187,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         """
         self._is_idle = False
         if self._head_expected:
-            self._note_request(is_probe=request.path in PROBE_PATHS)
+            self._note_request(is_probe=request.path in self.monitor.probe_paths)
         error = self.refusal_error
         if error is None and self.monitor.has_proxies and self.peer in self.monitor.proxies:
             self._is_borrowed = True
@@ -305,7 +300,7 @@ class RegistryAiohttpConnection(AiohttpConnection):
         ):
             monitor = self.connection.monitor
             reader = self._line_reader = RequestLineReader(
-                monitor.url_budget, partial(monitor.reject_request, self.connection)
+                monitor.url_budget, partial(monitor.reject_request, self.connection), monitor.nacos_subtrees
             )
         if reader is not None and reader.is_collecting and data:
             data = reader.feed(data)

@@ -25,7 +25,7 @@ MAX_URL_BYTES: Final = 512 * 1024
 """Maximum size of a long URL. Nacos has the same limit."""
 
 LINE_LIMITS: Final = (
-    f"{MAX_LINE_BYTES} bytes per line, or {MAX_URL_BYTES} bytes for /nacos/ and PUT /configs/"
+    f"{MAX_LINE_BYTES} bytes per line, or {MAX_URL_BYTES} bytes for the Nacos API and PUT /configs/"
 )
 
 MAX_TOTAL_URL_BYTES: Final = 32 * 1024 * 1024
@@ -33,7 +33,6 @@ MAX_TOTAL_URL_BYTES: Final = 32 * 1024 * 1024
 
 _MAX_METHOD_AND_VERSION_BYTES: Final = len(b"OPTIONS  HTTP/1.1\r\n")
 _LINE_START: Final = re.compile(rb"[A-Z]{1,7}(?: /| ?\Z)")
-_LONG_LINE_START: Final = re.compile(rb"[A-Z]{1,7} /nacos/|PUT /configs/")
 _LONG_LINE: Final = re.compile(rb"([A-Z]{1,7} )(/[^?#\s]*+\?)([^\x00-\x20\x7f]*+)")
 QUERY_PLACEHOLDER: Final = "rollbook-long-query"
 
@@ -65,7 +64,14 @@ class RequestLineReader:
         is_serving: Whether a request with a long URL has been passed to its handler.
     """
 
-    def __init__(self, budget: UrlBudget, on_rejected: Callable[[Problem], None]) -> None:
+    def __init__(
+        self,
+        budget: UrlBudget,
+        on_rejected: Callable[[Problem], None],
+        nacos_subtrees: tuple[str, ...] = ("/nacos/",),
+    ) -> None:
+        paths = "|".join(map(re.escape, nacos_subtrees))
+        self._long_line_start = re.compile(f"[A-Z]{{1,7}} (?:{paths})|PUT /configs/".encode())
         self._budget = budget
         self._on_rejected = on_rejected
         self._line = bytearray()
@@ -86,7 +92,7 @@ class RequestLineReader:
         """Return the data for aiohttp, which is empty until the line is complete."""
         piece, newline, rest = data.partition(b"\n")
         self._line += piece
-        can_be_long = self._line.find(b"?", 0, MAX_LINE_BYTES) > 0 and _LONG_LINE_START.match(self._line)
+        can_be_long = self._line.find(b"?", 0, MAX_LINE_BYTES) > 0 and self._long_line_start.match(self._line)
         limit = MAX_URL_BYTES if can_be_long else MAX_LINE_BYTES
         if len(self._line) > limit + _MAX_METHOD_AND_VERSION_BYTES:
             self._reject_as_too_long(limit)

@@ -304,7 +304,8 @@ http(
         "GET /nacos/{v1/console/namespaces,v2/console/namespace/list,v3/admin/core/namespace/list}",
         "GET /nacos/{v1/ns/operator,v2/ns/operator,v2/ns/ops}/switches",
         "GET /nacos/{v1/console/health,v2/console/health,v3/admin/core/state}/{liveness,readiness}",
-        "GET /nacos/{v1/console/server/state,actuator/health,serverlist,v1/cs/health,v1/cs/listener}",
+        "GET /nacos/{v1/console/server/state,actuator,actuator/health}",
+        "GET /nacos/{serverlist,v1/cs/health,v1/cs/listener}",
         "GET /nacos/v1/auth/{users,roles}{,/search}",
         "GET /nacos/v3/auth/{user,role}/{list,search}",
         "GET /nacos/{v1/auth/permissions,v3/auth/permission/list}",
@@ -785,6 +786,13 @@ for entry_point, target in {
     CASES.append(Case(entry_point, "100,000 instances", prepare_huge_list(target), OK))
 
 MEASURED_ELSEWHERE = {
+    "These are aliases of routes that have a case.": expand(
+        "{GET,POST,PUT,DELETE} /nacos/v3/console/core/namespace",
+        "{GET,POST,DELETE} /nacos/v3/console/cs/config",
+        "GET /nacos/v3/console/{core/namespace,cs/config}/list",
+        "GET /nacos/v3/console/{server/state,health/liveness,health/readiness}",
+        "GET /nacos/actuator/prometheus",
+    ),
     "Logins and passwords have their own limits and tests.": expand(
         "{PUT,DELETE} /users/{username}",
         "DELETE /users/{name}/sessions",

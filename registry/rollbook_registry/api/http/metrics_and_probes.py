@@ -27,6 +27,11 @@ _UNHEALTHY: Final = ResponseSpec(
 )
 
 
+def make_metrics_response(metrics: MetricsRegistry, request: web.Request) -> web.Response:
+    body, content_type = encode_metrics(metrics, ",".join(request.headers.getall("Accept", ())))
+    return web.Response(body=body, headers={"Content-Type": content_type})
+
+
 class MonitoringApi:
     def __init__(
         self,
@@ -58,9 +63,7 @@ class MonitoringApi:
 
         The response uses the OpenMetrics format if the `Accept` header requests it.
         """
-        accept = ",".join(request.http.headers.getall("Accept", ()))
-        body, content_type = encode_metrics(self._metrics, accept)
-        return web.Response(body=body, headers={"Content-Type": content_type})
+        return make_metrics_response(self._metrics, request.http)
 
     async def readyz(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Check whether the registry has loaded its data and is serving clients (readiness probe)."""

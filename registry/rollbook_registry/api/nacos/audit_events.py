@@ -48,7 +48,12 @@ HTTP_ACTIONS: Final = {
     **{
         f"{method} {path}": "namespace.delete" if method == "DELETE" else "namespace.write"
         for method in ("POST", "PUT", "DELETE")
-        for path in ("/console/namespaces", "/console/namespace", "/core/namespace")
+        for path in (
+            "/console/namespaces",
+            "/console/namespace",
+            "/core/namespace",
+            "/console/core/namespace",
+        )
     },
     # Logins are audited where the password is checked.
     "POST /auth/login": "",
@@ -68,6 +73,8 @@ HTTP_ACTIONS: Final = {
     },
     "POST /cs/configs": "config.publish",
     "POST /cs/config": "config.publish",
+    "POST /console/cs/config": "config.publish",
+    "DELETE /console/cs/config": "config.delete",
     "PUT /cs/config/metadata": "config.publish",
     "DELETE /cs/configs": "config.delete",
     "DELETE /cs/config": "config.delete",
@@ -97,8 +104,9 @@ The excluded types affect only the connection's own instances, so they are audit
 _BATCH_SELECTORS: Final = {"POST /cs/configs": ("import", "clone"), "DELETE /cs/configs": ("delType",)}
 
 _NAME_PARAMETERS: Final = {"namespace": "namespaceId", "user": "username", "role": "role", "switch": "entry"}
-_V1_NAMESPACE_PARAMETERS: Final = {
+_CONSOLE_NAMESPACE_PARAMETERS: Final = {
     "POST /console/namespaces": "customNamespaceId",
+    "POST /console/core/namespace": "customNamespaceId",
     "PUT /console/namespaces": "namespace",
 }
 
@@ -142,7 +150,7 @@ def _find_target(action: str, line: str, get: Callable[..., str]) -> str:
         return _format_config(get("dataId"), get("groupName", "group"), get("tenant", "namespaceId"))
     if line.endswith("/admin"):
         return "nacos"
-    name = _V1_NAMESPACE_PARAMETERS.get(line) or _NAME_PARAMETERS.get(kind)
+    name = _CONSOLE_NAMESPACE_PARAMETERS.get(line) or _NAME_PARAMETERS.get(kind)
     return get(name) if name else ""
 
 

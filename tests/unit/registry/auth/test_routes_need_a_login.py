@@ -28,7 +28,11 @@ PUBLIC_NACOS = {
     "POST /v1/auth/users/admin",
     "POST /v3/auth/user/admin",
     # Probes
+    "GET /actuator",
     "GET /actuator/health",
+    "GET /actuator/prometheus",
+    "GET /v3/console/health/liveness",
+    "GET /v3/console/health/readiness",
     "GET /v1/cs/health",
     "GET /v1/console/health/liveness",
     "GET /v1/console/health/readiness",
@@ -39,6 +43,7 @@ PUBLIC_NACOS = {
     "GET /v3/admin/core/ops/readiness",
     # Endpoints that clients and tools read before they log in, and totals that /metrics also reports
     "GET /serverlist",
+    "GET /v3/console/server/state",
     "GET /v1/console/server/state",
     "GET /v1/ns/operator/metrics",
     "GET /v2/ns/operator/metrics",
@@ -83,6 +88,7 @@ async def test_wildcard_routes_belong_to_the_console_or_to_nacos(registry):
     routes = registry.server.application.router.routes()
     assert {route.resource.canonical for route in routes if route.method == "*"} == {
         "/", "/console", "/console/{rest}", "/nacos", "/nacos/{call}",
+        "/v3/console", "/v3/console/{call}", "/v3/auth", "/v3/auth/{call}",
     }  # fmt: skip
 
 

@@ -62,7 +62,7 @@ class CustomFastPath(Protocol):
             caching.
     """
 
-    prefix: bytes
+    prefixes: tuple[bytes, ...]
     uncached_prefixes: tuple[bytes, ...]
 
     def handle_uncached_request(self, request: FastPathRequest) -> FastPathReply: ...
@@ -147,13 +147,13 @@ class FastPath:
     def _refuse(self, problem: Problem, line: bytes) -> HttpReply:
         self._count_refusal(problem.code)
         target = line.split(b" ")[1]
-        if self._custom is not None and target.startswith(self._custom.prefix):
+        if self._custom is not None and target.startswith(self._custom.prefixes):
             return self._custom.make_error_reply(target.partition(b"?")[0].decode(), problem)
         return make_problem_reply(problem)
 
     def _find_handler(self, request_line: bytes) -> FastPathCallable | None:
         custom = self._custom
-        if custom is not None and request_line.partition(b" ")[2].startswith(custom.prefix):
+        if custom is not None and request_line.partition(b" ")[2].startswith(custom.prefixes):
             return self._find_custom_handler(request_line)
         found = _ROUTED_REQUEST_LINE.fullmatch(request_line)
         if found is None:

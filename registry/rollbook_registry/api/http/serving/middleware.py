@@ -107,7 +107,10 @@ def record_http_rejection(request: web.Request, problem: Problem) -> None:
     if agent.startswith("Mozilla/") or PROBE_HEADER in request.headers:
         return
     context = request.app[CONTEXT_KEY]
-    if _first_path_segment(request) == "nacos" and not context.settings.serves_nacos_http:
+    if (
+        f"{request.path}/".startswith(context.settings.nacos_subtrees)
+        and not context.settings.serves_nacos_http
+    ):
         problem = Problem(
             "not_supported", "the Nacos HTTP API is disabled (--nacos-http)", setting="--nacos-http"
         )
@@ -208,7 +211,8 @@ def _check_request(request: web.Request, connection: RegistryHttpConnection | No
             hosts = hosts | {request.host.partition(":")[0].lower()}
         check_browser_origin(headers, hosts)
     reason = request.app[AVAILABILITY_KEY].description
-    if reason and request.path not in ALWAYS_AVAILABLE_PATHS:
+    settings = request.app[CONTEXT_KEY].settings
+    if reason and request.path not in ALWAYS_AVAILABLE_PATHS | settings.nacos_metrics_paths:
         raise Problem("not_ready", f"this registry {reason}; retry later or use another replica")
 
 

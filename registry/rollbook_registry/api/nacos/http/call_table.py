@@ -156,6 +156,8 @@ def make_call_table(
         "GET /v3/admin/core/state/liveness": _public(server.show_health),
         "GET /v3/admin/core/state/readiness": _public(server.show_health),
         "GET /v3/admin/core/ops/readiness": _public(server.show_health),  # used by the Java maintainer client
+        "GET /actuator": _public(server.list_actuator_links),
+        "GET /actuator/prometheus": _public(server.show_prometheus_metrics),
         "GET /actuator/health": _public(server.show_actuator_health),
         "GET /serverlist": _public(server.list_servers),
         # Users

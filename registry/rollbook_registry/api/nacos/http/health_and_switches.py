@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rollbook.errors import bad_value
 from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.api.http.metrics_and_probes import make_metrics_response
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.http.response_formats import TEXT, V1
@@ -19,10 +20,13 @@ from rollbook_registry.auth.audit import note_effect
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from aiohttp import web
+
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.clients import ClientHandlers
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.api.settings import ApiSettings
+    from rollbook_registry.runtime.metrics import MetricsRegistry
 
 NACOS_VERSION: Final = "2.5.1"
 """The Nacos version that the registry emulates. Tools use it to decide which endpoints to call."""
@@ -122,7 +126,9 @@ class ServerStateHandlers:
         clients: ClientHandlers,
         switches: NacosSwitches,
         is_healthy: Callable[[], bool],
+        metrics: MetricsRegistry,
     ) -> None:
+        self._metrics = metrics
         self._registry = context.registry
         self._settings = context.settings
         self._has_configs = context.configs.enabled
@@ -140,6 +146,16 @@ class ServerStateHandlers:
         if self._is_healthy():
             return HttpReply(200, b'{"status":"UP"}')
         return HttpReply(503, b'{"status":"DOWN"}')
+
+    def list_actuator_links(self, request: RequestContext) -> HttpReply:
+        http = request.http_request
+        base = f"{http.scheme}://{request.server_address}{http.path.removesuffix('/')}"
+        urls = {"self": base, "health": f"{base}/health", "prometheus": f"{base}/prometheus"}
+        links = {name: {"href": url, "templated": False} for name, url in urls.items()}
+        return V1.encode_result({"_links": links})
+
+    def show_prometheus_metrics(self, request: RequestContext) -> web.Response:
+        return make_metrics_response(self._metrics, request.http_request)
 
     def list_servers(self, request: RequestContext) -> HttpReply:
         """Serve the server list for clients that are configured with an ``endpoint``.

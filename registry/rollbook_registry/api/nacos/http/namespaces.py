@@ -71,10 +71,10 @@ class NamespaceHandlers:
         return await self._find_namespace(request, parameters.get_namespace_id())
 
     async def list_nacos_namespaces_v3(self, request: RequestContext) -> list[dict[str, Any]]:
-        return [_name_default_namespace(shown) for shown in await self.list_nacos_namespaces(request)]
+        return [_convert_to_v3(shown) for shown in await self.list_nacos_namespaces(request)]
 
     async def describe_nacos_namespace_v3(self, request: RequestContext) -> dict[str, Any]:
-        return _name_default_namespace(await self.describe_nacos_namespace(request))
+        return _convert_to_v3(await self.describe_nacos_namespace(request))
 
     async def count_nacos_namespace(self, request: RequestContext) -> int:
         """Return 1 if a namespace exists, or else 0."""
@@ -177,9 +177,10 @@ class NamespaceHandlers:
         return True
 
 
-def _name_default_namespace(shown: dict[str, Any]) -> dict[str, Any]:
+def _convert_to_v3(shown: dict[str, Any]) -> dict[str, Any]:
     """Convert a namespace to the Nacos 3 format, in which the default namespace has the ID ``public``."""
-    return shown | {"namespace": shown["namespace"] or DEFAULT_NAMESPACE}
+    # Nacos 3 reserves the type 2 for MCP.
+    return shown | ({"type": 1} if shown["namespace"] else {"namespace": DEFAULT_NAMESPACE})
 
 
 def _check_texts(title: str, description: str) -> None:

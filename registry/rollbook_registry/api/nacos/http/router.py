@@ -1,4 +1,4 @@
-"""Routing and authentication for the Nacos HTTP API under ``/nacos``.
+"""Routing and authentication for the Nacos HTTP API under ``/nacos`` and ``--nacos-context-path``.
 
 Frequent requests are served on the fast path. Anything that the fast path cannot handle, including a request
 that is invalid or fails authentication, falls back to aiohttp.
@@ -46,6 +46,7 @@ from rollbook_registry.api.nacos.http.roles import RoleHandlers
 from rollbook_registry.api.nacos.http.services import ServiceHandlers
 from rollbook_registry.api.nacos.http.users import UserHandlers
 from rollbook_registry.api.nacos.http.v3_admin import make_admin_calls, make_unsupported_error
+from rollbook_registry.api.nacos.http.v3_console import STATE_PATH, make_console_calls
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod, get_relayed_pod
 from rollbook_registry.api.nacos.service_names import grouped_service_name
 from rollbook_registry.auth.audit import AuditedRequest, get_audited_request, name_registrant
@@ -77,8 +78,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.role_management import RoleService
-
-NACOS_PREFIX: Final = "/nacos"
+    from rollbook_registry.runtime.metrics import MetricsRegistry
 
 CONSOLE_PATHS: Final = ("", "/index.html")
 """The paths of the Nacos console. Scripts request them to check that the server is running."""
@@ -100,9 +100,6 @@ class NacosHttpApi:
         is_healthy: Returns whether the registry is still expiring instances. Used by the health endpoints.
     """
 
-    prefix = NACOS_PREFIX.encode() + b"/"
-    uncached_prefixes: tuple[bytes, ...] = (b"POST " + prefix, b"DELETE " + prefix)
-
     def __init__(
         self,
         context: NacosContext,
@@ -113,8 +110,11 @@ class NacosHttpApi:
         roles: RoleService,
         is_healthy: Callable[[], bool],
         authenticator: NacosAuthenticator,
+        metrics: MetricsRegistry,
     ) -> None:
-        settings = context.settings
+        settings = self._settings = context.settings
+        self.prefixes = tuple(path.encode() for path in settings.nacos_subtrees)
+        self.uncached_prefixes = tuple(m + path for m in (b"POST ", b"DELETE ") for path in self.prefixes)
         self._refusals = context.metrics.refusals
         self._authenticator = authenticator
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
@@ -129,7 +129,7 @@ class NacosHttpApi:
             services=ServiceHandlers(context),
             clients=clients,
             namespaces=NamespaceHandlers(context),
-            server=ServerStateHandlers(context, clients, switches, is_healthy),
+            server=ServerStateHandlers(context, clients, switches, is_healthy, metrics),
             users=UserHandlers(logins),
             roles=RoleHandlers(roles, logins.users),
             configs=make_config_calls(
@@ -137,6 +137,7 @@ class NacosHttpApi:
             ),
         )
         table |= make_admin_calls(context, table)
+        table |= make_console_calls(table)
         self._has_configs = context.configs.enabled
         self._calls = {line: call for line, call in table.items() if "{" not in line}
         self._patterns = [
@@ -148,20 +149,25 @@ class NacosHttpApi:
         self._config_calls = {call for line, call in table.items() if "/cs/" in line}
         self._paths = {line.partition(" ")[2] for line in table}
         self._fast_calls = {
-            line.replace(" ", f" {NACOS_PREFIX}", 1): (call, find_codec(line.partition(" ")[2]))
+            line.replace(" ", f" {prefix}", 1): (call, find_codec(line.partition(" ")[2]))
             for line, call in table.items()
             if call.has_fast_path
+            for prefix in settings.nacos_prefixes
         }
 
     # --- requests handled by aiohttp -------------------------------------------------------------------
 
     def add_to_application(self, application: web.Application) -> None:
-        for path in (NACOS_PREFIX, f"{NACOS_PREFIX}/{{call:.*}}"):
-            application.router.add_route("*", path, self.handle_http_request)
-        application[ERROR_ENCODERS_KEY][NACOS_PREFIX.removeprefix("/")] = self.make_nacos_error_response
+        for subtree in self._settings.nacos_subtrees:
+            for path in (subtree.removesuffix("/"), subtree + "{call:.*}"):
+                application.router.add_route("*", path, self.handle_http_request)
+            application[ERROR_ENCODERS_KEY][subtree.split("/")[1]] = self.make_nacos_error_response
 
     async def handle_http_request(self, request: web.Request) -> web.StreamResponse:
-        path = request.path.removeprefix(NACOS_PREFIX).removesuffix("/")
+        path = self._settings.strip_nacos_prefix(request.path)
+        if path == STATE_PATH and not request.path.startswith(STATE_PATH):
+            # Tools probe this path to choose an API version. Under a context path, they must keep using v1.
+            return self._spring_error_response(request, HTTPStatus.NOT_FOUND, "No message available")
         method = "GET" if request.method == "HEAD" else request.method
         if f"{method} {path}" != RELOAD_CALL:
             return await self._handle_call(request, method=method, path=path)
@@ -271,7 +277,7 @@ class NacosHttpApi:
         return self.make_error_reply(request.path, problem).make_aiohttp_response()
 
     def make_error_reply(self, path: str, problem: Problem) -> HttpReply:
-        codec = find_codec(path.removeprefix(NACOS_PREFIX))
+        codec = find_codec(self._settings.strip_nacos_prefix(path))
         return codec.encode_error(problem_to_nacos_error(problem))
 
     # --- authentication --------------------------------------------------------------------------------
