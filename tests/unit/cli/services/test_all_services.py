@@ -213,6 +213,7 @@ async def test_console_changes_nothing_during_the_initial_sync(start):
 
 
 async def test_console_takes_an_address_offline_in_all_services_and_brings_it_back(registry):
+    registry.core.complete_initial_sync()
     for ip in ("10.0.0.1", "10.0.0.2"):
         await register_provider(registry, ip)
     async with visitor(registry) as browser:
