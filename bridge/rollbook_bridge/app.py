@@ -16,7 +16,7 @@ from rollbook import Client, __version__
 from rollbook.errors import Problem, bad_value
 from rollbook_bridge.configs.sync import ConfigSync
 from rollbook_bridge.remote_is_self_check import check_sides_differ
-from rollbook_bridge.remote_namespace_check import check_remote_namespaces
+from rollbook_bridge.remote_namespace_check import find_unverified_namespaces
 from rollbook_bridge.services.sync import ServiceSync
 from rollbook_bridge.status import BridgeStatus
 from rollbook_common.files.text_encoding import read_token_file
@@ -85,6 +85,7 @@ class BridgeApp:
                 async with self.remote, asyncio.TaskGroup() as tasks:
                     for sync in self.syncs:
                         tasks.create_task(_run_forever(sync))
+                    tasks.create_task(self._verify_remaining_namespaces())
                     await self._status.mark_ready_after(sync.synced for sync in self.syncs)
         log.info("stopped")
 
@@ -102,14 +103,28 @@ class BridgeApp:
         await check_sides_differ(self._settings, peer)
 
     async def _wait_for_remote_namespaces(self) -> None:
-        """Report a failed check as a link that is down, because it can be corrected on the remote side."""
-        link = "remote-configs" if self._settings.direction == "none" else "remote"
+        """Wait until each namespace has been checked once. The synchronizers report those that failed."""
+        settings, status = self._settings, self._status
+        link = "remote-configs" if settings.direction == "none" else "remote"
         while True:
             try:
-                return await check_remote_namespaces(self._settings)
+                status.unverified_namespaces = await find_unverified_namespaces(
+                    settings, settings.namespace_map
+                )
             except Problem as problem:
-                self._status.set_connected(link, problem.detail)
+                status.set_connected(link, problem.detail)
+            else:
+                return
             await asyncio.sleep(NAMESPACE_RETRY_DELAY)
+
+    async def _verify_remaining_namespaces(self) -> None:
+        """Repeat failed checks, because their cause can be corrected on the remote side."""
+        while remaining := self._status.unverified_namespaces:
+            await asyncio.sleep(NAMESPACE_RETRY_DELAY)
+            with contextlib.suppress(Problem):
+                self._status.unverified_namespaces = await find_unverified_namespaces(
+                    self._settings, remaining
+                )
 
     def _create_http_app(self) -> web.Application:
         async def report_status(_: web.Request) -> web.Response:

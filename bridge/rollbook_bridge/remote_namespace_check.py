@@ -16,44 +16,67 @@ from rollbook_bridge.remote_is_self_check import fetch_remote_boot_ids
 from rollbook_common.nacos_client.listings import RemoteServer
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from rollbook_bridge.settings import BridgeSettings
+    from rollbook_common.nacos_client.listings import RemoteNamespace
 
 log = structlog.get_logger("rollbook.bridge")
 
 
 async def check_remote_namespaces(settings: BridgeSettings) -> None:
     """Raise a ``Problem`` unless every remote namespace is known to exist."""
-    wanted = {id_: local for local, id_ in settings.namespace_map.items() if id_ != DEFAULT_NAMESPACE}
+    for problem in (await find_unverified_namespaces(settings, settings.namespace_map)).values():
+        raise problem
+
+
+async def find_unverified_namespaces(
+    settings: BridgeSettings, namespaces: Iterable[str]
+) -> dict[str, Problem]:
+    """Return the problem of each local namespace that fails the check. An outage raises a ``Problem``."""
+    ids = settings.namespace_map
+    wanted = [local for local in namespaces if ids[local] != DEFAULT_NAMESPACE]
     if not wanted:
-        return
+        return {}
+    problems = {}
     # A separate client keeps the warnings about these listings out of the bridge's status.
     async with RemoteServer(settings) as remote:
         try:
-            names = await remote.list_namespaces()
+            names, reason = await remote.list_namespaces(), ""
         except Problem as problem:
             if problem.code not in {"forbidden", "not_found", "internal"}:
                 raise
-            for id_ in wanted:
-                await _check_unlisted(remote, id_)
-            log.warning("remote_namespaces_not_verified", namespaces=list(wanted), reason=problem.detail)
-            return
-        for id_, local in wanted.items():
-            if id_ in names:
-                continue
-            meant = [key for key, n in names.items() if id_.lower() in {key.lower(), n.title.lower()}]
-            if not meant and any(await fetch_remote_boot_ids(settings)):
-                continue  # The remote side is Rollbook, where namespaces do not need to be created.
-            # Applications also mistake a display name for an ID, and then depend on its configurations.
-            if await _is_in_use(id_, remote.list_configs, *([] if meant else [remote.list_services])):
-                continue
-            advice = (
-                "did you mean " + " or ".join(f"{local}={key}" for key in meant) + "?"
-                if meant
-                else "create it there, or use one of these IDs: " + ", ".join(sorted(names)[:20])
-            )
-            raise bad_value("--namespaces", id_, f"the ID of a namespace on the remote side; {advice}")
+            names, reason = None, problem.detail
+        for local in wanted:
+            try:
+                if names is None:
+                    await _check_unlisted(remote, ids[local])
+                    log.warning("remote_namespaces_not_verified", namespaces=[ids[local]], reason=reason)
+                elif ids[local] not in names:
+                    await _check_uncreated(settings, remote, local, names)
+            except Problem as problem:
+                if problem.code not in {"forbidden", "bad_value"}:
+                    raise
+                problems[local] = problem
+    return problems
+
+
+async def _check_uncreated(
+    settings: BridgeSettings, remote: RemoteServer, local: str, names: dict[str, RemoteNamespace]
+) -> None:
+    id_ = settings.namespace_map[local]
+    meant = [key for key, n in names.items() if id_.lower() in {key.lower(), n.title.lower()}]
+    if not meant and any(await fetch_remote_boot_ids(settings)):
+        return  # The remote side is Rollbook, where namespaces do not need to be created.
+    # Applications also mistake a display name for an ID, and then depend on its configurations.
+    if await _is_in_use(id_, remote.list_configs, *([] if meant else [remote.list_services])):
+        return
+    advice = (
+        "did you mean " + " or ".join(f"{local}={key}" for key in meant) + "?"
+        if meant
+        else "create it there, or use one of these IDs: " + ", ".join(sorted(names)[:20])
+    )
+    raise bad_value("--namespaces", id_, f"the ID of a namespace on the remote side; {advice}")
 
 
 async def _is_in_use(namespace: str, *listings: Callable[[str], Awaitable[object]]) -> bool:
@@ -85,5 +108,8 @@ async def _check_unlisted(remote: RemoteServer, namespace: str) -> None:
         except Problem as other:
             if other.code != "forbidden":
                 raise
-        detail = f"cannot verify that {namespace} in --namespaces is a namespace ID and not a display name"
-        raise Problem("forbidden", f"{detail}: {problem.detail}") from None
+        detail = (
+            f"missing read permission for the remote namespace {namespace}: {problem.detail}; without it, "
+            f"the bridge cannot verify that {namespace} is a namespace ID"
+        )
+        raise Problem("forbidden", detail) from None

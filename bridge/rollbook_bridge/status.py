@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
+from rollbook.errors import Problem
 from rollbook_bridge.metrics import BridgeMetrics
 from rollbook_common.api.bridge_report import NOT_ATTEMPTED, BridgeReport, LinkReport
 from rollbook_common.program.log_throttle import LogThrottle
@@ -47,11 +48,16 @@ class Planned(NamedTuple):
 
 
 class BridgeStatus:
-    """The state of one replica. A kind is ``instances`` or ``configs``."""
+    """The state of one replica. A kind is ``instances`` or ``configs``.
+
+    Attributes:
+        unverified_namespaces: The local namespaces that must not be synchronized yet, and the reasons.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.metrics = BridgeMetrics()
         self.is_ready = False
+        self.unverified_namespaces: dict[str, Problem] = {}
         self._clock = clock
         self._links: dict[str, tuple[str, float]] = {}
         self._skipped: dict[Hashable, Sequence[Skipped]] = {}
@@ -74,6 +80,10 @@ class BridgeStatus:
         self.is_ready = True
         self.metrics.ready.set(1)
         log.info("ready")
+
+    def check_verified(self, namespace: str) -> None:
+        if problem := self.unverified_namespaces.get(namespace):
+            raise Problem(problem.code, problem.detail)
 
     def expect_link(self, link: str) -> None:
         """Report a link as down until its first connection attempt has finished."""

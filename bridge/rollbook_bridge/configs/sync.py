@@ -214,6 +214,7 @@ class ConfigSync:
         namespace.next_poll = time.monotonic() + delay
 
     async def _list(self, namespace: _Namespace) -> None:
+        self._status.check_verified(namespace.name)
         policy = namespace.policy
         group = "" if policy.direction else MAPPING_GROUP
         local: dict[ConfigKey, Hashable] = {}

@@ -34,17 +34,19 @@ SERVICES_PER_POLL: Final = 20
 async def report_leftover_edits(settings: BridgeSettings, server: RemoteServer, status: BridgeStatus) -> None:
     """Check all selected services in turn, until canceled. A failed check keeps the previous report."""
     checked: set[ServiceKey] = set()
+    listings: dict[str, list[ServiceKey]] = {}
     while True:
         await asyncio.sleep(settings.poll_interval * POLLS_PER_PASS)
-        try:
-            services = {
-                key._replace(namespace=ours): key
-                for ours, theirs in settings.namespace_map.items()
-                for key in await server.list_services(theirs)
-                if is_service_selected(key, settings.service_patterns)
-            }
-        except Problem:
-            continue
+        for ours, theirs in settings.namespace_map.items():
+            with contextlib.suppress(Problem):
+                status.check_verified(ours)
+                listings[ours] = await server.list_services(theirs)
+        services = {
+            key._replace(namespace=ours): key
+            for ours, keys in listings.items()
+            for key in keys
+            if is_service_selected(key, settings.service_patterns)
+        }
         for key in checked - services.keys():
             status.set_skipped((__name__, key), ())
         checked = set(services)

@@ -71,7 +71,11 @@ class ServiceSync:
         self._is_local_usable = False
         self._grace = OutageGrace(settings.keep_for)
         self._remote_names: set[ServiceKey] | None = None
-        self._listing_problem: Problem | None = None
+        self._listing_problems: dict[str, Problem] = {}
+        # Local services wait here until their namespace has been verified and listed for the first time.
+        self._waiting: dict[str, set[ServiceKey]] = {name: set() for name in settings.namespace_map}
+        self._released: set[ServiceKey] = set()  # services that have waited, until their first export
+        self._has_started = False  # like `synced`, but ignores the namespaces that cannot be listed
         self._services: dict[ServiceKey, BridgedService] = {}
         self._queue: asyncio.Queue[ServiceKey] = asyncio.Queue()
         self._pacer = Pacer()
@@ -155,11 +159,13 @@ class ServiceSync:
             for loop in (self._poll_remote_names, self._maintain_local_side, self._watch_deadlines):
                 self._spawn(loop())
             while not self._is_local_usable or self._remote_names is None or link.connection is None:
-                if fail_early and self._listing_problem:
-                    raise self._listing_problem
+                if fail_early and self._listing_problems:
+                    break
                 if not self._crashes.empty():
                     raise self._crashes.get_nowait()
                 await asyncio.sleep(STARTUP_TICK)
+            if fail_early and self._listing_problems:
+                raise next(iter(self._listing_problems.values()))
             yield
         finally:
             for task in self._tasks:
@@ -217,7 +223,9 @@ class ServiceSync:
         self._enqueue_all([*link.subscriptions, *link.batch_sizes, *self._pending])
 
     def _track(self, key: ServiceKey) -> None:
-        if key not in self._services:
+        if key.namespace in self._waiting:
+            self._waiting[key.namespace].add(key)
+        elif key not in self._services:
             self._services[key] = BridgedService(key, self._settings, self._local, self._remote)
             self._unpublished.add(key)
 
@@ -285,7 +293,9 @@ class ServiceSync:
                 self._observe_lag(key, "export")
             if not service.read_problem:
                 copies, listed = service.exports.copies, service.remote.instances
-                self._edits.observe(key, copies, listed, is_starting=not self.synced.is_set())
+                is_starting = not self._has_started or key in self._released
+                self._edits.observe(key, copies, listed, is_starting=is_starting)
+                self._released.discard(key)
         for send in acks:
             self._acks.release(key, send)
         return is_connected
@@ -293,10 +303,10 @@ class ServiceSync:
     @property
     def _can_repair(self) -> bool:
         """Whether repairs can run. During the first pass, the lists lag too much to detect drift."""
-        return self.synced.is_set() or not self._unpublished
+        return self._has_started or not self._unpublished
 
     def _observe_lag(self, key: ServiceKey, direction: str) -> None:
-        if self.synced.is_set():
+        if self._has_started:
             self._status.observe_lag(KIND, direction, time.monotonic() - self._pending[key])
 
     def _is_obsolete(self, service: BridgedService) -> bool:
@@ -332,35 +342,46 @@ class ServiceSync:
     # --- periodic tasks ----------------------------------------------------------------------------------
 
     async def _poll_remote_names(self) -> None:
-        if not self._is_importing:
-            self._remote_names = set()
-        while self._is_importing:
-            was_denied = self._is_listing_denied
-            try:
-                names = {
-                    key if ours == theirs else key._replace(namespace=ours)
-                    for ours, theirs in self._settings.namespace_map.items()
-                    for key in await self._server.list_services(theirs)
-                }
-            except Problem as problem:
-                self._listing_problem = problem
-            else:
-                changed = names ^ (self._remote_names or set())
-                self._remote_names, self._listing_problem = names, None
-                for key in changed:
-                    if is_service_selected(key, self._settings.service_patterns):
-                        self._track(key)
-                        self._enqueue(key)
-            if self._is_listing_denied != was_denied:
+        listings: dict[str, list[ServiceKey]] = {}  # a failed listing keeps the previous result
+        while self._is_importing or self._waiting:
+            problems = {}
+            for namespace in self._settings.namespace_map:
+                try:
+                    listings[namespace] = await self._list_remote_names(namespace)
+                except Problem as problem:
+                    problems[namespace] = problem
+            names = {key for keys in listings.values() for key in keys}
+            changed = names ^ (self._remote_names or set())
+            for namespace in listings:
+                released = self._waiting.pop(namespace, set())
+                self._released |= released
+                changed |= released
+            were_denied = self._find_denied_namespaces()
+            self._remote_names, self._listing_problems = names, problems
+            for key in changed:
+                if is_service_selected(key, self._settings.service_patterns):
+                    self._track(key)
+                    self._enqueue(key)
+            if self._find_denied_namespaces() != were_denied:
                 # Existing subscriptions do not reveal that the permissions have changed.
                 for service in self._services.values():
                     self._read_again(service)
             await asyncio.sleep(self._settings.poll_interval)
 
-    @property
-    def _is_listing_denied(self) -> bool:
-        problem = self._listing_problem
-        return problem is not None and problem.code in {"forbidden", "unauthenticated"}
+    async def _list_remote_names(self, ours: str) -> list[ServiceKey]:
+        self._status.check_verified(ours)
+        theirs = self._settings.namespace_map[ours]
+        try:
+            keys = await self._server.list_services(theirs) if self._is_importing else []
+        except Problem as problem:
+            if problem.code != "forbidden":
+                raise
+            detail = f"missing read permission for the services in the remote namespace {theirs}"
+            raise Problem("forbidden", f"{detail}: {problem.detail}") from None
+        return keys if ours == theirs else [key._replace(namespace=ours) for key in keys]
+
+    def _find_denied_namespaces(self) -> set[str]:
+        return {n for n, p in self._listing_problems.items() if p.code in {"forbidden", "unauthenticated"}}
 
     async def _compare_remote_lists(self) -> None:
         while True:
@@ -379,7 +400,7 @@ class ServiceSync:
 
     async def _watch_deadlines(self) -> None:
         while True:
-            await asyncio.sleep(TICK if self.synced.is_set() else STARTUP_TICK)
+            await asyncio.sleep(TICK if self._has_started else STARTUP_TICK)
             now = time.monotonic()
             self._check_outages(now)
             for service in self._damaged if self._can_repair else ():
@@ -420,13 +441,16 @@ class ServiceSync:
 
     def _publish_status(self) -> None:
         errors = [link.error for link in self._remote.links]
-        errors += self._listing_problem.detail if self._listing_problem else "", *self._failures.values()
+        errors += (problem.detail for problem in self._listing_problems.values())
+        errors += self._failures.values()
         remote_error = next(filter(None, errors), "")
         is_connected = self._remote.links[0].connection is not None
         if not self.synced.is_set() and not self._unpublished and is_connected:
             remote_error = remote_error or self._find_denial()
-            if not remote_error and not self._local.error and self._is_published():
-                self.synced.set()
+            if not self._local.error and self._is_published():
+                self._has_started = len(self._waiting) < len(self._settings.namespace_map)
+                if not remote_error:
+                    self.synced.set()
         # Do not report a link's state until its first connection attempt has finished.
         if self._local.error or self._local.has_answered:
             self._status.set_connected("registry", self._local.error)

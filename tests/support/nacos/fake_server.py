@@ -95,9 +95,10 @@ class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
             raise RejectedError(503, "Tps Flow restricted")
         if self.password and request.headers.get("accessToken") not in self.tokens:
             raise RejectedError(403, "token expired!")
-        if request.type in self.denied:
+        body = json.loads(request.body)
+        if self.denied & {request.type, body.get("namespace"), body.get("tenant")}:
             raise RejectedError(403, "authorization failed!")
-        return RPCS[request.type](self, connection, json.loads(request.body))
+        return RPCS[request.type](self, connection, body)
 
     async def _handle_http(self, request):
         path, query = "/" + request.match_info["path"], {**request.query, **await request.post()}
@@ -116,7 +117,7 @@ class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
         needs_login = self.password or (self.version > 2 and self.admin_api_needs_login)
         if needs_login and request.headers.get("accessToken") not in self.tokens:
             raise web.HTTPForbidden(text="user not found!")
-        if path in self.denied:
+        if self.denied & {path, query.get("namespaceId"), query.get("tenant")}:
             raise web.HTTPForbidden(text="authorization failed!")
         try:
             result = handle(self, query)

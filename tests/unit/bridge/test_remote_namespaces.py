@@ -119,3 +119,42 @@ async def test_rollbook_accepts_a_new_namespace_but_not_a_display_name(start):
         assert response.status == 200
     assert await check(registry.url, "new", "id-1") == ""
     assert "did you mean shop=id-1?" in await check(registry.url, "shop")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("real_nacos_address", [None])  # only the fake can deny a namespace
+@pytest.mark.parametrize("can_list_namespaces", [True, False])
+async def test_a_denied_namespace_does_not_stop_the_others(
+    nacos, fake_nacos, local_only, can_list_namespaces
+):
+    allowed, denied = nacos.namespace, await nacos.create_namespace("denied")
+    client = await local_only.client(local_only.local)
+    for namespace in (allowed, denied):
+        await nacos.register(ServiceKey(namespace, "G", "theirs"), [GrpcInstance(ip="127.0.0.9", port=1)])
+        await nacos.publish(nacos.config()._replace(namespace=namespace), "a: 1")
+        client.put(Entry(namespace=namespace, service="ours", ip="127.0.0.8", port=80))
+    fake_nacos.denied |= {denied} if can_list_namespaces else {denied, "/v1/console/namespaces"}
+    bridge = await local_only.bridge(
+        f"--remote={nacos.address}",
+        f"--namespaces={denied},{allowed}",
+        f"--configs={denied}=import,{allowed}=import",
+        ready=False,
+    )
+
+    def wait_for_copies(count):
+        expected = {
+            "instances": {"import": count, "export": count},
+            "configs": {"import": count, "export": 0},
+        }
+        return until(bridge.status, lambda status: status["copies"] == expected, "the copies exist")
+
+    await wait_for_copies(1)
+    status = await bridge.status()
+    summary = status["links"]["remote"]["error"].partition(":")[0]
+    assert summary.startswith("missing read permission")
+    assert summary.endswith(denied)
+    assert not status["ready"]
+
+    fake_nacos.denied.remove(denied)
+    await wait_for_copies(2)
+    await bridge.wait_ready()
