@@ -142,3 +142,21 @@ async def test_clients_with_the_right_password_are_never_locked_out(start_regist
     status, _ = await registry.ask("GET", "/nacos/v1/auth/users", accessToken=login["accessToken"])
     assert status == 403
     await register_all("no-volume")
+
+
+@pytest.mark.parametrize("path", ["/", pytest.param("/infra/registry", marks=pytest.mark.thorough)])
+async def test_java_clients_log_in_under_another_context_path(start_registry, tmp_path, service, path):
+    (secret := tmp_path / "password").write_text(ADMIN["password"])
+    _, client_pool = await start_registry(
+        "--nacos-auth=true", f"--nacos-admin-password-file={secret}", f"--nacos-context-path={path}"
+    )
+    for kind in ("java1", "java3"):
+        client = await client_pool.start_client(kind, contextPath=path, **ADMIN)
+        name = f"{service}-{kind}"
+        await client.register(name, entry(1))
+        await client.subscribe(name)
+        await client.sees_ports(name, 1)
+        await client.listen_config(name)
+        await client.publish_config(name, "a: 1")
+        await client.sees_text(name, "a: 1")
+        assert await client.get_config(name) == "a: 1"

@@ -29,6 +29,7 @@ OLD_LOGIN = {"username": "old-user", "password": "old-password"}
 PRODUCTION = {
     "auth": "kubernetes",
     "nacos_auth": True,
+    "nacos_context_path": "/",
     "service_roles": True,
     "tls_required": True,
     "kubernetes_namespaces": ("*=./*",),
@@ -170,3 +171,11 @@ async def test_moving_a_relayed_client_removes_no_instance(pod, client):
     await client.kill()
     await until(lambda: pod.get_service() is None or not pod.healthy_ports())
     assert not pod.has_missed_heartbeats()
+
+
+async def test_the_relay_serves_another_context_path(pod, own_clients):
+    client = await own_clients.start_client(
+        "java1", server=f"127.0.0.1:{pod.port}", namespace="shop", contextPath="/", **OLD_LOGIN
+    )
+    await client.register("orders", INSTANCE)
+    assert await client.get_config("app.yaml") == "a: 1"

@@ -217,6 +217,7 @@ def test_every_file_setting_has_a_case():
         if (item.is_path and not item.flag.endswith("-dir")) or re.search(r"-(files?|ca|path)$", item.flag)
     }
     found.remove(("registry", "--saved-splits-file"))  # The registry must start even without this file.
+    found.remove(("registry", "--nacos-context-path"))  # This is a URL path.
     assert found == {(case.program, case.flag) for case in CASES}
 
 

@@ -369,8 +369,8 @@ public final class Driver {
         Properties properties = new Properties();
         properties.put("serverAddr", options.get("server").asText());
         properties.put("namespace", options.get("namespace").asText());
-        for (String name : List.of("username", "password")) {
-            if (!options.get(name).asText().isEmpty()) {
+        for (String name : List.of("username", "password", "contextPath")) {
+            if (!options.path(name).asText().isEmpty()) {
                 properties.put(name, options.get(name).asText());
             }
         }
