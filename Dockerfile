@@ -101,10 +101,10 @@ LABEL org.opencontainers.image.title="rollbook-standalone" \
       org.opencontainers.image.description="Rollbook as a replacement for a Nacos container in development and tests"
 # Health checks that were written for Nacos run curl or wget. Their versions are not pinned, because Debian removes
 # a version when it publishes a security update. A new named volume inherits the mode of the data directory, which
-# must be writable by whichever user `--user` selects.
+# must be writable by whichever user `--user` selects. The Host check reads the list of public suffixes.
 # hadolint ignore=DL3008
 RUN apt-get update \
- && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends curl wget \
+ && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends curl publicsuffix wget \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb \
  && install -d -m 1777 /home/nacos/data
 COPY --from=standalone-build /opt/rollbook /opt/rollbook
@@ -115,14 +115,25 @@ for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') \
 if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig'))]"
 # The registry's stage explains this setting.
 ENV PYTHONMALLOC=malloc
+# A password hash needs a buffer of 16 MiB. After freeing the first one, glibc would raise these thresholds and keep
+# the next buffer forever. Setting them turns that adjustment off.
+ENV MALLOC_MMAP_THRESHOLD_=1048576 MALLOC_TRIM_THRESHOLD_=1048576
+# Entry points that were written for Nacos call one of these scripts, often by a relative path.
+WORKDIR /home/nacos
+RUN mkdir bin conf logs \
+ && printf '%s\n' '#!/bin/sh' 'exec /opt/rollbook/bin/rollbook-standalone "$@"' > bin/docker-startup.sh \
+ && chmod 755 bin/docker-startup.sh \
+ && ln -s docker-startup.sh bin/startup.sh
+# The server writes its port to this file, because the port can also come from a Java option or a mounted file.
+ENV HEALTHCHECK_PORT_FILE=/dev/shm/rollbook-port
 VOLUME /home/nacos/data
 EXPOSE 8848 9848 7848 8080
 # The short interval lets dependent containers start promptly. The start period allows for a long first import, and
 # ends with the first successful check. The shell expands the port variables.
 # hadolint ignore=DL3025
 HEALTHCHECK --interval=2s --timeout=5s --start-period=10m --retries=10 \
-  CMD curl -fsS --noproxy '*' \
-    "http://127.0.0.1:${ROLLBOOK_HTTP_PORT:-${NACOS_APPLICATION_PORT:-8848}}/nacos/v1/console/health/readiness"
+  CMD port=$(cat "$HEALTHCHECK_PORT_FILE" || echo "${ROLLBOOK_HTTP_PORT:-${NACOS_APPLICATION_PORT:-8848}}") \
+   && curl -fsS --noproxy '*' "http://127.0.0.1:$port/nacos/v1/console/health/readiness"
 # There is no USER instruction, because only root can prepare a bind mount that root owns. The entry point switches
 # to an unprivileged user before it starts the server.
 ENTRYPOINT ["rollbook-standalone"]

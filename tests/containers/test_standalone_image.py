@@ -190,3 +190,41 @@ def test_a_failed_start_reports_its_reason_and_its_exit_status(project):
     assert project.state()["ExitCode"] == 2
     assert "MODE=cluster is not supported" in project.logs()
     assert "Traceback" not in project.logs()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"command": ["-c", "sleep 1; bin/docker-startup.sh"]},
+        {"entrypoint": ["bash", "-c", "true && bin/docker-startup.sh"]},
+        {"entrypoint": ["sh", "/home/nacos/bin/startup.sh"], "command": "-m standalone"},
+    ],
+)
+def test_a_command_or_an_entry_point_for_nacos_starts_the_server(project, keys):
+    project.define(**keys)
+    project.up()
+    assert project.state()["Health"]["Status"] == "healthy"
+    assert ('remove the "command"' in project.logs()) == ("command" in keys)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("namespace", "status"), [("staging", "200"), ("dev", "403")])
+def test_a_pod_with_a_java_port_accepts_only_a_private_namespace(project, namespace, status):
+    environment = {"JAVA_OPT": "-Dserver.port=18848", "ROLLBOOK_HTTP_PORT": "tcp://127.0.0.1:80"}
+    project.define(environment={**environment, "POD_NAMESPACE": namespace})
+    project.up()
+    curl = ("curl", "-so/dev/null", "-w%{http_code}", f"-HHost: nacos.{namespace}")
+    assert project.execute(*curl, "http://localhost:18848/configs") == status
+
+
+@pytest.mark.thorough
+def test_the_memory_for_password_hashes_is_released(project):
+    project.define(environment={"NACOS_AUTH_ENABLE": "true", "ROLLBOOK_NACOS_ADMIN_PASSWORD": "nacos"})
+    project.up()
+    for password in ("wrong", "nacos"):
+        form = f"username=nacos&password={password}"
+        response = project.execute("curl", "-sd", form, "http://localhost:8848/nacos/v1/auth/login")
+    assert "accessToken" in response
+    status = project.execute("cat", "/proc/1/status")
+    assert int(re.search(r"VmRSS:\s*(\d+)", status)[1]) < 70 * 1024

@@ -189,6 +189,8 @@ async def _warn_of_gray_releases(api: ApiClient, **filters: str) -> None:
 )
 @click.option("--yes", "-y", is_flag=True, help="Import without asking for confirmation.")
 @click.option("--verbose", "-v", is_flag=True, help="List every change, even in a large import.")
+# For the standalone image: tolerate skipped items, and exit with this status if all items were skipped.
+@click.option("--empty-status", type=click.IntRange(0, 255), hidden=True)
 @note_option
 @no_headers_option
 async def import_configs(
@@ -200,6 +202,7 @@ async def import_configs(
     skip_unreadable: bool,
     yes: bool,
     verbose: bool,
+    empty_status: int | None,
     note: str | None,
 ) -> None:
     """Import configurations from a directory or file.
@@ -250,6 +253,12 @@ async def import_configs(
             await _publish_all(api, archive, planned, namespaces, yes=yes, note=note)
         elif readable or not archive.losses:
             click.echo("No changes to publish.")
+    _exit_after_import(archive, readable, empty_status)
+
+
+def _exit_after_import(archive: _Source, readable: list[_PlannedImport], empty_status: int | None) -> None:
+    if empty_status is not None:
+        raise click.exceptions.Exit(0 if readable else empty_status)
     if archive.losses:
         raise click.ClickException(
             f"{format_count(len(archive.losses), 'item')} could not be imported; see the warnings above"

@@ -22,6 +22,7 @@ _PRIVATE_SUFFIXES: Final = (
     ".dns.podman",
     ".orb.local",
     ".svc",
+    ".default",
     ".cluster.local",
 )
 
@@ -75,12 +76,14 @@ def is_allowed_host(host: bytes | None, allowed_hosts: Collection[str]) -> bool:
     """Return whether a ``Host`` header is safe from DNS rebinding.
 
     A rebinding attack differs from a legitimate request only in ``Host``, which contains the attacker's
-    public domain. Public names are therefore accepted only if they are listed in ``allowed_hosts``.
+    public domain. Public names are therefore accepted only if they are listed in ``allowed_hosts``. An entry
+    such as ``.staging`` accepts all names that have this last label.
     """
     if not host or _is_address_or_own_name(host):
         return True
     name = _strip_port(host)
-    if _NETWORK_SUFFIX.match(name.rpartition(".")[2]):
+    label = name.rpartition(".")[2]
+    if _NETWORK_SUFFIX.match(label) or f".{label}" in allowed_hosts:
         return True
     return "." not in name or name.endswith(_PRIVATE_SUFFIXES) or name in allowed_hosts
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.errors import Problem
 from rollbook_registry.auth.audit import audit, classify_status
 from rollbook_registry.auth.audit_changes import audit_update
-from rollbook_registry.auth.core import password_rules
+from rollbook_registry.auth.core import login_tokens, password_rules
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
     CLOCK_LEEWAY,
@@ -160,8 +160,6 @@ class LoginService:
 
         If the identity comes from a token, the new token belongs to the same session and expires no later.
         """
-        from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
-
         self._record_service.check_records_known()
         key = await run_to_completion(self._get_or_create_signing_key())
         now = int(self._wall())
@@ -244,10 +242,7 @@ class LoginService:
 
     def _decode_token(self, token: str) -> ClientIdentity:
         if not self.external_series:
-            # Check this first, so that tokens left over from Nacos do not trigger the slow import below.
             self._check_logins_enabled()
-        from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
-
         self._record_service.check_records_known()
         key = self._records.signing_keys.get(SIGNING_KEY_NAME)
         if key is None:

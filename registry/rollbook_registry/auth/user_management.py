@@ -85,16 +85,17 @@ class UserService:
             lambda: self.first_administrator.apply_password_file(password_file), "first administrator"
         )
 
-    async def ensure_development_administrator(self, password: str) -> bool:
+    async def ensure_development_administrator(self, username: str, password: str) -> bool:
         """Create the first administrator with a password of any length, if there are no users.
 
-        Return whether the administrator has this password.
+        An explicit ``username`` is created even if other users exist, because people often set it only after
+        a first start. Return whether the administrator has this password.
         """
         data = password_rules.check_new_password(password, allows_short=True)
-        if self.has_no_users():
-            await self._create_user_record(FIRST_ADMINISTRATOR, data, admin=True)
+        user = self._records.users.get(username or FIRST_ADMINISTRATOR)
+        if self.has_no_users() or (username and user is None):
+            await self._create_user_record(username or FIRST_ADMINISTRATOR, data, admin=True)
             return True
-        user = self._records.users.get(FIRST_ADMINISTRATOR)
         return user is not None and await self._password_checker.hasher.verify_password(data, user.password)
 
     async def create_user(

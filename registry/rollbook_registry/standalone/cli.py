@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -21,8 +23,9 @@ import click
 from rollbook import __version__
 from rollbook.errors import Problem
 from rollbook_common.program import logs
-from rollbook_common.settings.declarations import settings_command
+from rollbook_common.settings.declarations import is_service_link, settings_command
 from rollbook_registry.app.cli import EXIT_USAGE, OPTION_GROUPS, serve
+from rollbook_registry.auth.core.user_records import check_username
 from rollbook_registry.standalone import environment, first_import
 from rollbook_registry.standalone.server import StandaloneServer, StandaloneSettings
 from rollbook_registry.storage.directory_lock import make_data_directory
@@ -35,7 +38,7 @@ DEFAULT_USER_ID: Final = 65532
 
 @click.command(
     "rollbook-standalone",
-    context_settings={"ignore_unknown_options": True, "help_option_names": ["-h", "--help"]},
+    context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
 )
 @click.argument("options", nargs=-1, type=click.UNPROCESSED)
 def main(options: tuple[str, ...]) -> None:
@@ -49,28 +52,61 @@ def main(options: tuple[str, ...]) -> None:
     # Process 1 ignores every signal that it does not handle, and the registry's handlers do not exist yet.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     home = Path(os.environ.pop("ROLLBOOK_STANDALONE_HOME", "/home/nacos"))
-    password = os.environ.pop(environment.PASSWORD_VARIABLE, "")
+    for name, value in list(os.environ.items()):
+        # MYSQL_SERVICE_HOST can be either a link or a Nacos variable, and it only causes a warning.
+        if name.startswith(("NACOS", "ROLLBOOK", "SERVER")) and is_service_link(name, value):
+            del os.environ[name]
     with _exit_on_error():
-        for name, value in environment.choose_defaults(os.environ, home).items():
+        nacos = environment.NacosEnvironment(os.environ, home)
+        os.environ.pop(environment.PASSWORD_VARIABLE, "")
+        if username := os.environ.pop(environment.USERNAME_VARIABLE, ""):
+            check_username(username, environment.USERNAME_VARIABLE)
+        for name, value in environment.choose_defaults(nacos).items():
             os.environ[name] = os.environ.get(name) or value
-    settings_command(
+    command = settings_command(
         "rollbook-standalone",
         StandaloneSettings,
         summary="Run the Rollbook registry in place of a Nacos container, for development and tests.",
         version=__version__,
         groups=OPTION_GROUPS,
-    )(functools.partial(_run, home, password))(options)
+        check_files=functools.partial(_check_files, nacos),
+    )(functools.partial(_run, nacos, username))
+    command(_drop_nacos_command(command, options))
 
 
-def _run(home: Path, given_password: str, settings: StandaloneSettings) -> None:
+def _drop_nacos_command(command: click.Command, options: tuple[str, ...]) -> tuple[str, ...]:
+    """Ignore a leftover command, as the Nacos image does, but reject what could be a misspelled option."""
+    remedy = 'remove the "command" and "entrypoint" keys ("args" and "command" in Kubernetes)'
+    if options and not re.match(r"-h$|--[\w-]+(?:=|$)", options[0]):
+        click.echo(f"Warning: Rollbook ignores the container's command and its arguments, so {remedy}.")
+        return ()
+    try:
+        command.make_parser(click.Context(command, **command.context_settings)).parse_args(list(options))
+    except click.NoSuchOption as error:
+        raise click.UsageError(f"{error.format_message()}\nIf it was meant for Nacos, {remedy}.") from None
+    return options
+
+
+def _check_files(nacos: environment.NacosEnvironment, settings: StandaloneSettings) -> None:
+    from rollbook_registry.app import file_checks  # noqa: PLC0415  # not needed by a running registry
+
+    logs.configure_logging("error", settings.log_format)
+    environment.choose_password(nacos, settings)
+    # The registry's own check would reject a short password.
+    file_checks.check_files(dataclasses.replace(settings, nacos_admin_password_file=None))
+
+
+def _run(nacos: environment.NacosEnvironment, username: str, settings: StandaloneSettings) -> None:
+    if port_file := os.environ.get("HEALTHCHECK_PORT_FILE"):
+        with contextlib.suppress(OSError):  # The image's health check then falls back to the variables.
+            Path(port_file).write_text(str(settings.http_port), "ascii")
     with _exit_on_error():
-        password = environment.choose_password(os.environ, settings, given_password)
-        console_port = environment.read_port(os.environ, "NACOS_CONSOLE_PORT", 8080)
-        for warning in environment.find_warnings(os.environ, home, password):
+        password = environment.choose_password(nacos, settings)
+        for warning in environment.find_warnings(nacos, settings, password):
             click.echo(f"Warning: {warning}")
         make_data_directory(settings.data_dir)
         pending = []
-        for mount in first_import.list_mounts(home):
+        for mount in first_import.list_mounts(nacos.home):
             if first_import.is_imported(mount, settings.data_dir):
                 click.echo(
                     f"{mount} was imported on an earlier start. To repeat that, delete the data volume."
@@ -82,7 +118,12 @@ def _run(home: Path, given_password: str, settings: StandaloneSettings) -> None:
         if os.geteuid() == 0:
             _give_up_root(settings.data_dir)
     logs.configure_logging(settings.log_level, settings.log_format)
-    serve(settings, functools.partial(StandaloneServer, password=password, console_port=console_port))
+    serve(
+        settings,
+        functools.partial(
+            StandaloneServer, username=username, password=password, console_port=nacos.console_port
+        ),
+    )
 
 
 def _import_in_child_process(mounts: list[Path], settings: StandaloneSettings) -> None:

@@ -1,7 +1,8 @@
-"""Translates Nacos environment variables into settings, and warns about ignored variables and mounts."""
+"""Translates Nacos properties into settings, and warns about ignored properties and mounts."""
 
 from __future__ import annotations
 
+import itertools
 import re
 from typing import TYPE_CHECKING, Final
 
@@ -11,6 +12,7 @@ from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET
 from rollbook_registry.app.nacos_variables import LOGIN_VARIABLES, find_login_request, parse_switch
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.first_administrator import read_password_file
+from rollbook_registry.standalone.nacos_properties import FILES, Property, normalize, read_properties
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -19,55 +21,113 @@ if TYPE_CHECKING:
     from rollbook_registry.app.settings import RegistrySettings
 
 PASSWORD_VARIABLE: Final = "ROLLBOOK_NACOS_ADMIN_PASSWORD"  # noqa: S105  # a variable name, not a secret
+USERNAME_VARIABLE: Final = "ROLLBOOK_NACOS_ADMIN_USERNAME"
 
 _MAX_HTTP_PORT: Final = MAX_PORT - GRPC_PORT_OFFSET
 _DATABASE_VARIABLE: Final = re.compile(
     r"(?:SPRING_DATASOURCE|SPRING_SQL_INIT)_PLATFORM|(?:MYSQL|PGSQL|POSTGRESQL)_\w+|DB_URL(?:_\d+)?"
 )
-_PROPERTIES_FILES: Final = ("conf/application.properties", "init.d/custom.properties")
 _NACOS_DATA: Final = ("derby-data", "config-data", "tenant-config-data", "protocol", "naming")
 
+_PORT: Final = ("nacos.server.main.port", "server.port", "NACOS_APPLICATION_PORT")
+_CONTEXT_PATH: Final = ("server.servlet.contextPath", "nacos.server.contextPath")
+_CONSOLE_PORT: Final = "nacos.console.port"
 
-def choose_defaults(environment: Mapping[str, str], home: Path) -> dict[str, str]:
-    """Derive defaults for the ``ROLLBOOK_`` variables from the Nacos variables, or raise a `Problem`."""
-    if environment.get("MODE", "").strip(" \"'").lower() == "cluster":
+# These patterns match normalized names. An unknown Nacos property is reported, because it could matter.
+_RELEVANT: Final = re.compile(
+    r"nacos|server|functionmode|managementserver|managementendpointswebbase|dburl|maxcontent|"
+    r"spring(?:config|applicationjson|datasourceplatform|sqlinit)|default(?:max|\w+quota)"
+)
+_INVISIBLE: Final = re.compile(
+    r"server(?:tomcat|error)|nacos(?:standalone|home|version|debug|log|cmdb|inetutils|serverip|prefer|"
+    r"namingdistro|namingdatawarmup|coreprotocol|(?:core)?authcach)"
+)
+_NEEDS_LOGINS: Final = re.compile(r"nacos(?:(?:core)?auth|security)")
+
+
+class NacosEnvironment:
+    """What a container's variables and mounts ask of Nacos. Invalid values raise a `Problem`."""
+
+    def __init__(self, variables: Mapping[str, str], home: Path) -> None:
+        self.variables, self.home = dict(variables), home
+        self.properties = list(read_properties(variables, home))
+        self.console_port = self.read_port(_CONSOLE_PORT, default=8080)
+        self.login_request = self._find_login_request()
+
+    def find(self, *names: str) -> list[Property]:
+        """Return the properties that have one of these names, starting with the one that applies."""
+        keys = list(map(normalize, names))
+        found = [each for each in self.properties if each.key in keys]
+        # In Nacos, this variable only fills a placeholder in the image's own application.properties.
+        return sorted(found, key=lambda each: each.name == "NACOS_APPLICATION_PORT")
+
+    def read_port(self, *names: str, default: int) -> int:
+        for found in self.find(*names):
+            if re.fullmatch(r"[0-9]{1,5}", found.value) and int(found.value) <= _MAX_HTTP_PORT:
+                return int(found.value)
+            if found.value:
+                raise bad_value(found.label, found.value, f"a port number up to {_MAX_HTTP_PORT}")
+        return default
+
+    def _find_login_request(self) -> str:
+        # A mounted file enables logins only together with a password. Otherwise, it causes a warning.
+        has_password = any(self.variables.get(PASSWORD_VARIABLE + end) for end in ("", "_FILE"))
+        for found in self.find(*LOGIN_VARIABLES):
+            if found.source in FILES and not has_password:
+                continue
+            if parse_switch(found.value) is None:
+                raise bad_value(found.label, found.value, "true or false")
+            if parse_switch(found.value):
+                return found.label
+        return find_login_request(self.variables)
+
+
+def _find_cluster_request(nacos: NacosEnvironment) -> str:
+    mode = nacos.variables.get("MODE", "").strip(" \"'").lower()
+    if mode == "cluster":
+        return "MODE=cluster"
+    if mode == "standalone" or any(parse_switch(each.value) for each in nacos.find("nacos.standalone")):
+        return ""
+    # Without MODE, the Nacos image starts as a member of a cluster.
+    lists = nacos.find("NACOS_SERVERS", "nacos.member.list")
+    if (path := nacos.home / "conf/cluster.conf").is_file():
+        lists.append(Property(str(path), re.sub(r"#.*", "", path.read_text("latin-1"))))
+    several = [each for each in lists if len(set(re.findall(r"[^\s,;]+", each.value))) > 1]
+    several += [each for each in nacos.find("NACOS_REPLICAS") if each.value not in {"", "1"}]
+    return f"A cluster of several servers ({several[0].label})" if several else ""
+
+
+def choose_defaults(nacos: NacosEnvironment) -> dict[str, str]:
+    """Derive defaults for the ``ROLLBOOK_`` variables from the Nacos properties, or raise a `Problem`."""
+    if request := _find_cluster_request(nacos):
         raise Problem(
             "bad_value",
-            "MODE=cluster is not supported, because this image runs a single registry for development and "
-            "tests. Set MODE=standalone. For high availability, install the Helm chart (see "
-            "docs/guides/high-availability.md).",
+            f"{request} is not supported, because this image runs a single registry for development and "
+            "tests. Set MODE=standalone and run one container. For high availability, install the Helm "
+            "chart (see docs/guides/high-availability.md).",
         )
-    for name in LOGIN_VARIABLES:
-        if parse_switch(environment.get(name, "")) is None:
-            raise bad_value(name, environment[name], "true or false")
-    nacos_port = read_port(environment, "NACOS_APPLICATION_PORT", 8848)
-    http_port = read_port(environment, "ROLLBOOK_HTTP_PORT", nacos_port)
-    return {
+    http_port = nacos.read_port("ROLLBOOK_HTTP_PORT", default=nacos.read_port(*_PORT, default=8848))
+    paths = nacos.find(*_CONTEXT_PATH)
+    context_path = {"ROLLBOOK_NACOS_CONTEXT_PATH": paths[0].value or "/"} if paths else {}
+    return context_path | {
         "ROLLBOOK_HOST": "0.0.0.0",  # noqa: S104  # other containers must be able to connect
         "ROLLBOOK_HTTP_PORT": str(http_port),
         "ROLLBOOK_GRPC_PORT": str(http_port + GRPC_PORT_OFFSET),
         # A subdirectory leaves the volume's owner, and any data from Nacos, untouched.
-        "ROLLBOOK_DATA_DIR": str(home / "data/rollbook"),
-        "ROLLBOOK_AUTH": "users" if find_login_request(environment) else "none",
+        "ROLLBOOK_DATA_DIR": str(nacos.home / "data/rollbook"),
+        "ROLLBOOK_AUTH": "users" if nacos.login_request else "none",
         "ROLLBOOK_LOG_LEVEL": "warning",
         "ROLLBOOK_LOG_FORMAT": "console",
     }
 
 
-def read_port(environment: Mapping[str, str], name: str, default: int) -> int:
-    text = environment.get(name, "").strip() or str(default)
-    if not re.fullmatch(r"[0-9]{1,5}", text) or int(text) > _MAX_HTTP_PORT:
-        raise bad_value(name, text, f"a port number up to {_MAX_HTTP_PORT}")
-    return int(text)
-
-
-def choose_password(environment: Mapping[str, str], settings: RegistrySettings, given: str) -> str:
+def choose_password(nacos: NacosEnvironment, settings: RegistrySettings) -> str:
     """Return the administrator's password, or an empty string if authentication is disabled.
 
     Raises:
         Problem: The password is missing or invalid, or the authentication settings conflict.
     """
-    request = find_login_request(environment)
+    request, given = nacos.login_request, nacos.variables.get(PASSWORD_VARIABLE, "")
     if not settings.needs_login:
         if request:
             raise Problem("bad_value", f"{request} requires logins, but --auth is none; remove one of them")
@@ -85,15 +145,38 @@ def choose_password(environment: Mapping[str, str], settings: RegistrySettings, 
         raise Problem(
             "bad_value",
             f"{request or '--auth'} requires logins, but there is no default password. Set "
-            f"{PASSWORD_VARIABLE} to a password for the administrator (user nacos), or set "
-            f"{PASSWORD_VARIABLE}_FILE to the path of a file that contains it.",
+            f"{PASSWORD_VARIABLE} to a password for the administrator, or set "
+            f"{PASSWORD_VARIABLE}_FILE to the path of a file that contains it. The administrator is named "
+            f"nacos, unless you set {USERNAME_VARIABLE}.",
         )
     password_rules.check_new_password(given, PASSWORD_VARIABLE, allows_short=True)
     return given
 
 
-def find_warnings(environment: Mapping[str, str], home: Path, password: str) -> Iterator[str]:
-    """Yield warnings about insecure settings and about Nacos data sources that Rollbook ignores."""
+def _is_ignored(found: Property, settings: RegistrySettings) -> bool:  # noqa: PLR0911  # one per kind
+    """Return whether clients could notice that a property does not apply."""
+    if not found.value or not _RELEVANT.match(found.key) or _INVISIBLE.match(found.key):
+        return False
+    if found.key in map(normalize, (*_PORT, "NACOS_SERVER_PORT")):
+        return found.value != str(settings.http_port)
+    if found.key in map(normalize, (*_CONTEXT_PATH, "server.contextPath")):
+        return found.value.strip("/") not in {prefix.strip("/") for prefix in settings.nacos_prefixes}
+    if found.key in map(normalize, LOGIN_VARIABLES):
+        return parse_switch(found.value) != settings.needs_login
+    if found.key.endswith("authsystemtype"):
+        return found.value.lower() != "nacos"
+    if _NEEDS_LOGINS.match(found.key):
+        return settings.needs_login
+    return found.key != normalize(_CONSOLE_PORT) and not _DATABASE_VARIABLE.fullmatch(found.name)
+
+
+def find_warnings(nacos: NacosEnvironment, settings: RegistrySettings, password: str) -> Iterator[str]:
+    """Yield warnings about insecure settings and about the properties and data that Rollbook ignores."""
+    environment, home = nacos.variables, nacos.home
+    ignored = [each for each in nacos.properties if _is_ignored(each, settings)]
+    for source, group in itertools.groupby(ignored, lambda each: each.source or "the environment"):
+        # The values are omitted, because they can be secrets.
+        yield f"These Nacos settings in {source} have no effect: {', '.join(each.name for each in group)}."
     if not password:
         yield (
             "Logins are off, so anyone who can reach this container can read and change all data. To require "
@@ -104,8 +187,6 @@ def find_warnings(environment: Mapping[str, str], home: Path, password: str) -> 
                 yield f"{name} has no effect, because logins are either required for everything or off."
     elif len(password) < password_rules.MIN_PASSWORD_LENGTH:
         yield "The administrator's password is short, so use it only for development and tests."
-    if environment.get("NACOS_AUTH_SYSTEM_TYPE", "").lower() not in {"", "nacos"}:
-        yield "NACOS_AUTH_SYSTEM_TYPE has no effect, because this image supports only local users."
     remedy = f"mount a SQL dump or an export zip at {home}/import"
     if names := sorted(
         name for name, text in environment.items() if text and _DATABASE_VARIABLE.fullmatch(name)
@@ -114,12 +195,11 @@ def find_warnings(environment: Mapping[str, str], home: Path, password: str) -> 
             f"Rollbook does not use your database, so it ignores {', '.join(names)}. To import the "
             f"database's configurations, {remedy}."
         )
-    for name in _PROPERTIES_FILES:
+    for name in FILES:
         if (home / name).exists():
-            yield (
-                f"Rollbook ignores {home / name}, including any database and login settings in it. To import "
-                f"your configurations, {remedy}."
-            )
+            is_read = any(each.source == name for each in nacos.properties)
+            exception = ", except for its ports, context path, and login switch" if is_read else ""
+            yield f"Rollbook ignores {home / name}{exception}. To import your configurations, {remedy}."
     if any((home / "data" / name).exists() for name in _NACOS_DATA):
         yield (
             f"{home}/data contains data from Nacos, which Rollbook neither reads nor changes. To import "

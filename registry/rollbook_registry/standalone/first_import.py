@@ -31,8 +31,7 @@ if TYPE_CHECKING:
 _MAX_WARNINGS: Final = 10
 _RELEVANT_WARNING: Final = re.compile(r"Warning: (?!--group|.*chart value)")
 """Matches the CLI's warnings, except for those about its own options and the Helm chart."""
-_SKIPPED_ITEMS: Final = "could not be imported; see the warnings above"
-"""The end of the CLI's output if it has imported everything except for the items that it warned about."""
+_EMPTY_STATUS: Final = 3
 
 
 def list_mounts(home: Path) -> list[Path]:
@@ -79,8 +78,7 @@ async def _import_mount(mount: Path, server: RegistryServer) -> None:
     click.echo(f"Importing {mount} ...")
     with tempfile.TemporaryDirectory(dir=_choose_scratch_parent(data_dir)) as scratch:
         sources = find_sources(mount, Path(scratch))
-        for source in sources:
-            await _run_cli(source, server.http_port, namespace)
+        sources = [source for source in sources if await _run_cli(source, server.http_port, namespace)]
     if not sources:
         click.echo(
             f"Warning: {mount} contains no configurations. Mount an export zip, a directory of configuration "
@@ -106,12 +104,14 @@ def _choose_scratch_parent(data_dir: Path) -> Path | None:
     return None if os.access("/tmp", os.W_OK) else data_dir  # noqa: S108  # the root filesystem can be read-only
 
 
-async def _run_cli(source: ImportSource, port: int, namespace: str) -> None:
+async def _run_cli(source: ImportSource, port: int, namespace: str) -> bool:
+    """Import a source, and return whether it contains any readable configuration."""
     # The registry's variables, such as its CA or a proxy, must not apply to the CLI.
     inherited = {
         name: text for name, text in os.environ.items() if name.startswith(("PYTHON", "LANG", "LC_"))
     }
     options = [f"--at=127.0.0.1:{port}", f"--namespace={namespace}", "--skip-existing", "--skip-unreadable"]
+    options.append(f"--empty-status={_EMPTY_STATUS}")
     if source.path.is_dir():
         # This flattens a directory that has one folder for each service, instead of one for each group.
         options.append(f"--group={DEFAULT_GROUP}")
@@ -124,10 +124,11 @@ async def _run_cli(source: ImportSource, port: int, namespace: str) -> None:
     )
     _, errors = await process.communicate()
     output = errors.decode(errors="replace").replace(str(source.path), source.name).strip()
-    if process.returncode and not output.endswith(_SKIPPED_ITEMS):
+    if process.returncode not in {0, _EMPTY_STATUS}:
         raise Problem("bad_value", f"cannot import {source.name}:\n{output or 'the importer was killed'}")
     warnings = list(filter(_RELEVANT_WARNING.match, output.splitlines()))
     for line in warnings[:_MAX_WARNINGS]:
         click.echo(line)
     if len(warnings) > _MAX_WARNINGS:
         click.echo(f"Warning: the import printed {len(warnings) - _MAX_WARNINGS} more warnings.")
+    return process.returncode == 0

@@ -22,6 +22,7 @@ from rollbook_common.configs.archive_layout import METADATA_FILES, is_clutter, i
 from rollbook_common.configs.sql_detection import POSTGRESQL_REASON, SCRIPT_NAME, is_postgresql_dump
 from rollbook_common.configs.zip_reader import iter_zip_files
 from rollbook_common.files.text_encoding import UTF_8, decode_text, detect_encoding
+from rollbook_registry.standalone.environment import PASSWORD_VARIABLE, USERNAME_VARIABLE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -31,6 +32,10 @@ _NACOS_TABLE: Final = re.compile(rb"\b(?:config_info|tenant_info)\b", re.IGNOREC
 _NACOS_ROW: Final = re.compile(
     rb"\b(?:(?:insert|replace)\b[^;(]{0,200}|copy \w+\.)\bconfig_info\b", re.IGNORECASE
 )
+_USER_ROWS: Final = re.compile(
+    rb"(?i)\b(?:insert|replace)\b[\w\s`.-]{0,100}?\busers`?\s*+(?:\(([^()]*+)\)\s*+)?values?([^;]*)"
+)
+_COMMENT: Final = re.compile(rb"(?ms)^[ \t]*+(?:(?:--|#)[^\n]*|/\*(?!!).*?(?:\*/|\Z))")
 
 
 class ImportSource(NamedTuple):
@@ -108,7 +113,24 @@ def _keep_nacos_script(name: str, data: bytes) -> bytes:
             data = decode_text(data).encode()
     except Exception as error:  # noqa: BLE001  # gzip raises errors of three unrelated types
         raise Problem("bad_value", f"cannot read {name}: {error}") from None
+    if users := sorted(set(_find_users(data))):
+        click.echo(
+            f"Warning: The users in {name} are not imported: {', '.join(users):.500}. If logins are on, set "
+            f"{USERNAME_VARIABLE} and {PASSWORD_VARIABLE} to the credentials that your applications use."
+        )
     return data.removeprefix(codecs.BOM_UTF8) if _NACOS_TABLE.search(data) else b""
+
+
+def _find_users(script: bytes) -> Iterator[str]:
+    """Yield the names of Nacos users. The CLI cannot, because it gets only scripts with configurations."""
+    for header, rows in _USER_ROWS.findall(_COMMENT.sub(b"", script)):
+        columns = re.findall(rb"\w+", header.lower() or b"username, password, enabled")
+        if not {b"username", b"enabled"} <= set(columns):
+            continue  # An application can have its own table of this name.
+        for row in re.findall(rb"\(([^()]*)\)", rows):
+            if len(values := row.split(b",")) == len(columns):
+                name = values[columns.index(b"username")].decode(errors="replace")
+                yield from re.findall(r"""['"]([\w.@-]+)['"]""", name)
 
 
 def _link_plain_files(mount: Path, files: list[Path], scratch: Path) -> list[ImportSource]:

@@ -13,6 +13,7 @@ from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY, ma
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.console.lazy_loading import wants_html
+from rollbook_registry.standalone.pod_namespace import find_private_suffixes
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
 if TYPE_CHECKING:
@@ -22,12 +23,10 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.authenticator import Authenticator
     from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 
-_LANDING_PATHS: Final = frozenset({"/nacos", "/nacos/index.html", "/index.html"})
 _LANDING_PAGE: Final = (
     '<!doctype html><meta http-equiv="refresh" content="0; url=/console"><title>Rollbook</title>'
     '<a href="/console">Open the Rollbook console</a>\n'
 )
-_HEALTH_PATHS: Final = frozenset({"/v3/console/health/readiness", "/v3/console/health/liveness"})
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -37,17 +36,32 @@ class StandaloneSettings(RegistrySettings):
         """Check the Host header unless logins are required, because a browser can reach published ports."""
         return not self.needs_login
 
+    @property
+    def known_host_names(self) -> frozenset[str] | None:
+        names = super().known_host_names
+        return None if names is None else names | find_private_suffixes()
+
 
 class StandaloneServer(RegistryServer):
     def __init__(
-        self, settings: RegistrySettings, *, supervisor: TaskSupervisor, password: str, console_port: int
+        self,
+        settings: RegistrySettings,
+        *,
+        supervisor: TaskSupervisor,
+        username: str,
+        password: str,
+        console_port: int,
     ) -> None:
         super().__init__(settings, supervisor=supervisor)
-        self._password = password
+        self._username, self._password = username, password
+        pages = {prefix + page for prefix in ("", *settings.nacos_prefixes) for page in ("", "/index.html")}
+        self._landing_paths = pages - {""}
         self._console_port = console_port
 
     async def _prepare_first_administrator(self) -> None:
-        if self._password and not await self.logins.users.ensure_development_administrator(self._password):
+        if self._password and not await self.logins.users.ensure_development_administrator(
+            self._username, self._password
+        ):
             click.echo(
                 "Warning: The configured password applies only to the first start with logins, and it does "
                 "not match the administrator's current password. To reset it, delete the data volume."
@@ -58,8 +72,7 @@ class StandaloneServer(RegistryServer):
     ) -> int:
         application.middlewares.append(self._respond_to_health_checks)
         # A path with its own error encoder is exempt from the login that the native API can require.
-        for segment in ("v3", "index.html"):
-            application[ERROR_ENCODERS_KEY][segment] = lambda _, problem: make_problem_response(problem)
+        application[ERROR_ENCODERS_KEY]["index.html"] = lambda _, problem: make_problem_response(problem)
         port = await super()._open_http_port(application, routes, authenticator)
         if self._console_port == port:
             return port
@@ -76,11 +89,9 @@ class StandaloneServer(RegistryServer):
     ) -> web.StreamResponse:
         """Return status 200 where Nacos does, because some scripts do not accept a redirect."""
         path = request.path.removesuffix("/")
-        if request.method in {"GET", "HEAD"}:
-            if path in _LANDING_PATHS or not (path or wants_html(request)):
-                return web.Response(text=_LANDING_PAGE, content_type="text/html")
-            if path.removeprefix("/nacos") in _HEALTH_PATHS and self.is_healthy():
-                return web.json_response({"code": 0, "message": "success", "data": "ok"})
+        is_landing = path in self._landing_paths or not (path or wants_html(request))
+        if is_landing and request.method in {"GET", "HEAD"}:
+            return web.Response(text=_LANDING_PAGE, content_type="text/html")
         return await handler(request)
 
     def _log_start(self, authenticator: Authenticator | None) -> None:

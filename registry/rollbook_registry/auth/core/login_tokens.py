@@ -7,14 +7,16 @@ list. Only a logout from the console, which ends a single session, is recorded (
 An external identity has no record, so its token lists its roles. Such a token has an issuer of its own, which
 versions without single sign-on reject.
 
-Importing this module loads ``cryptography``, so it is imported lazily, only when logins are used.
+PyJWT is not used here, because it loads ``cryptography``, which occupies 10 MiB. Only the registry issues
+these tokens, so the algorithm is fixed, and nothing is parsed until the signature has been verified.
 """
 
 from __future__ import annotations
 
+import base64
+import hmac
+import json
 from typing import TYPE_CHECKING, Any, Final
-
-import jwt
 
 from rollbook_registry.auth.core.identity import Login, Role, make_user_identity
 from rollbook_registry.auth.core.nacos_token_extraction import make_invalid_token_error
@@ -43,7 +45,16 @@ def sign_login_token(identity: ClientIdentity, key: SigningKey) -> str:
         claims.update(iss=_EXTERNAL_ISSUER, admin=is_admin, roles=identity.provider_roles)
     if identity.login.session:
         claims["sid"] = identity.login.session
-    return jwt.encode(claims, key.secret, algorithm="HS256")
+    return _sign(_encode(json.dumps(claims, separators=(",", ":")).encode()), key)
+
+
+def _encode(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+
+def _sign(payload: str, key: SigningKey) -> str:
+    message = _encode(b'{"alg":"HS256","typ":"JWT"}') + "." + payload
+    return message + "." + _encode(hmac.digest(key.secret, message.encode(), "sha256"))
 
 
 def decode_login_token(token: str, key: SigningKey, users: Mapping[str, User]) -> ClientIdentity:
@@ -52,20 +63,19 @@ def decode_login_token(token: str, key: SigningKey, users: Mapping[str, User]) -
         raise make_invalid_token_error(
             f"its length of {len(token)} characters exceeds the limit of {MAX_TOKEN_LENGTH}"
         )
+    payload = token.partition(".")[2].partition(".")[0]
+    if not token.isascii() or not hmac.compare_digest(token, _sign(payload, key)):
+        raise make_invalid_token_error("it was not signed by this registry")
     try:
-        claims: dict[str, Any] = jwt.decode(
-            token,
-            key.secret,
-            algorithms=["HS256"],
-            issuer=(_USER_ISSUER, _EXTERNAL_ISSUER),
-            options={"require": ["exp", "iss", "sub"], "verify_exp": False},
-        )
+        claims = json.loads(base64.urlsafe_b64decode(payload + "=="))
+        if claims["iss"] not in {_USER_ISSUER, _EXTERNAL_ISSUER} or not isinstance(claims["sub"], str):
+            raise make_invalid_token_error("its issuer or subject is invalid")
         name, expires, series = claims["sub"], int(claims["exp"]), str(claims["series"])
         if claims["iss"] == _EXTERNAL_ISSUER:
             admin, roles = claims["admin"] is True, tuple(claims["roles"])
         else:
             admin, roles = name in users and users[name].admin, ()
-    except (jwt.InvalidTokenError, LookupError, TypeError, ValueError) as error:
+    except (LookupError, TypeError, ValueError) as error:
         raise make_invalid_token_error(str(error) or "it was not issued by this registry") from None
     # An expiry of 0 would mean that the identity never expires.
     identity = make_user_identity(name, admin=admin, expires=max(expires, 1))

@@ -24,7 +24,7 @@ from tests.support.timeouts import TIMEOUT
 
 from rollbook_cli.commands import main as rollbook
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor
-from rollbook_registry.standalone import cli, first_import
+from rollbook_registry.standalone import cli, first_import, pod_namespace
 
 pytestmark = pytest.mark.slow
 
@@ -32,6 +32,7 @@ EXAMPLE = Path(__file__).parents[4] / "examples/compose/sql"
 SCHEMA, _, _ = (EXAMPLE / "nacos.sql").read_text().partition("INSERT")
 READY = "Nacos started successfully"
 PASSWORD = "ROLLBOOK_NACOS_ADMIN_PASSWORD"
+USERNAME = "ROLLBOOK_NACOS_ADMIN_USERNAME"
 # Another user may be unable to read this checkout, so the process keeps its user even if that is root.
 STANDALONE = "from rollbook_registry.standalone import cli; cli._give_up_root = str; cli.main()"
 REGISTRY = "from rollbook_registry.app.cli import main; main()"
@@ -81,8 +82,8 @@ class Container:
         listed = json.loads(self.request("GET", f"/configs?namespace={namespace}")[1])["configs"]
         return sorted(f"{each['group']}/{each['data_id']}" for each in listed)
 
-    def log_in(self, password):
-        return self.request("POST", f"/nacos/v1/auth/login?username=nacos&password={password}")[0]
+    def log_in(self, password, username="nacos", prefix="/nacos"):
+        return self.request("POST", f"{prefix}/v1/auth/login?username={username}&password={password}")[0]
 
 
 class ProcessContainer(Container):
@@ -235,7 +236,9 @@ def test_the_health_checks_of_nacos_return_200_on_both_ports(container, variable
             assert [container.request(method, path, port=port)[0] for method in ("GET", "HEAD")] == [
                 200
             ] * 2, path
-    assert container.request("GET", "/v3/console/cs/config/list", port=container.console_port)[0] == 404
+    assert container.request("GET", "/v3/console/core/namespace/list", port=container.console_port)[0] == (
+        403 if variables else 200
+    )
     _, page = container.request(
         "GET", "/console/login" if variables else "/", port=container.console_port, Accept="text/html"
     )
@@ -246,6 +249,7 @@ def test_only_private_host_names_are_accepted_while_logins_are_off(container):
     container.start()
     for host, status in {
         "nacos:8848": 200,
+        "nacos.default:8848": 200,
         "nacos.shop_default": 200,
         "nacos.dns.podman:8848": 200,
         "host.docker.internal": 200,
@@ -425,6 +429,12 @@ def test_the_password_can_come_from_a_file(container):
     ("variables", "expected"),
     [
         ({"MODE": "cluster"}, "Helm chart"),
+        ({"MODE": "", "NACOS_SERVERS": "a:8848 b:8848"}, "(NACOS_SERVERS) is not supported"),
+        ({"MODE": "", "NACOS_REPLICAS": "3"}, "NACOS_REPLICAS"),
+        ({"MODE": "", "JAVA_OPT": "-Dnacos.member.list=a,b"}, "nacos.member.list in JAVA_OPT"),
+        ({"JAVA_OPT": "-Dserver.port=x"}, "server.port in JAVA_OPT"),
+        ({"JAVA_OPT_EXT": "--nacos.core.auth.enabled=true"}, PASSWORD),
+        ({USERNAME: "a b"}, USERNAME),
         ({"NACOS_AUTH_ENABLE": "ture"}, "NACOS_AUTH_ENABLE"),
         ({"JAVA_OPT": "-Xmx1g -Dnacos.core.auth.enabled=true"}, PASSWORD),
         ({"NACOS_AUTH_ENABLE": "true", "ROLLBOOK_AUTH": "none"}, "NACOS_AUTH_ENABLE requires logins"),
@@ -470,3 +480,99 @@ def test_a_permission_error_names_the_directory_the_user_and_the_flag(process):
     output = process.fail("--data-dir=file/data", program=REGISTRY)
     assert f"user {os.geteuid()} cannot write {process.home.resolve()}/file/data" in output
     assert "--data-dir" in output
+
+
+@pytest.mark.parametrize("source", ["JAVA_OPT", "JAVA_OPT_EXT", "JAVA_OPTS", "conf/application.properties"])
+def test_each_property_is_honored_or_named(container, source):
+    variables = {"NACOS_APPLICATION_PORT": "", "OWN_PORT": str(container.port), PASSWORD: "nacos"}
+    properties = [
+        "server.port=${OWN_PORT:1}",
+        "server.servlet.context-path=${UNSET:/a/b}",
+        "nacos.core.auth.enabled=true",
+        "nacos.naming.expireInstance=hunter2",
+        "server.tomcat.basedir=.",
+    ]
+    if "/" in source:
+        container.mount(source, "\r\n".join(["# 配置", *properties]).encode("gbk"))
+    else:
+        variables[source] = " -D".join(["-Xmx1g", *properties])
+    output = container.start(**variables)
+    assert f"in {source} have no effect: nacos.naming.expireInstance.\n" in output
+    assert [container.log_in(password, prefix="/a/b") for password in ("nacos", "wrong")] == [200, 403]
+
+
+def test_a_login_switch_in_a_file_is_named_if_there_is_no_password(container):
+    container.mount("conf/application.properties", "nacos.core.auth.enabled=true")
+    assert "no effect: nacos.core.auth.enabled." in container.start()
+
+
+@pytest.mark.parametrize("path", ["", "/", "/registry/"])
+def test_the_variable_adds_a_context_path(container, path):
+    container.start(SERVER_SERVLET_CONTEXTPATH=path, NACOS_AUTH_ENABLE="true", **{PASSWORD: "nacos"})
+    for prefix in (path.rstrip("/"), "/nacos"):
+        assert container.log_in("nacos", prefix=prefix) == 200
+        assert [container.request("HEAD", prefix + page)[0] for page in ("/", "/index.html")] == [200, 200]
+    login = "/v3/auth/user/login?username=nacos&password=nacos"
+    assert container.request("POST", login, port=container.console_port)[0] == 200
+
+
+def test_ignored_variables_are_named_but_service_links_are_not(container):
+    services = "NACOS", "NACOS_CONSOLE", "SERVER", "ROLLBOOK_HTTP", "ROLLBOOK_GRPC"
+    output = container.start(
+        **{f"{name}_PORT": "tcp://127.0.0.1:80" for name in services},
+        JAVA_OPT=f"-Dnacos.console.port={container.console_port}",
+        NACOS_SERVICE_HOST="127.0.0.1",
+        NACOS_SERVERS="a b",
+        FUNCTION_MODE="naming",
+    )
+    assert "no effect: FUNCTION_MODE, NACOS_SERVERS.\n" in output
+    socket.create_connection(("127.0.0.1", container.port + 1000)).close()
+
+
+def test_only_a_list_of_several_members_is_a_cluster(container):
+    container.start(MODE="", NACOS_SERVERS="a:8848")
+    container.mount("conf/cluster.conf", "a:8848\nb:8848\n")
+    assert "cluster.conf" in container.fail(MODE="")
+
+
+def test_the_log_names_the_users_of_a_dump_and_the_variable_that_creates_one(container):
+    container.mount(
+        "import/users.sql",
+        "INSERT INTO `nacos`.`users` VALUES ('root', 'hunter2', 1),\n('nacos', 'hunter2', 1);\n"
+        "insert into users (password, username, enabled) values ('hunter2', 'demo', TRUE);\n"
+        "-- INSERT INTO users VALUES ('old', 'hunter2', 1);\nINSERT INTO users (username) VALUES ('buyer');",
+    )
+    for name in ("demo", "root"):
+        output = container.start(NACOS_AUTH_ENABLE="true", **{PASSWORD: "secret", USERNAME: name})
+        assert f"not imported: demo, nacos, root. If logins are on, set {USERNAME}" in output
+        assert [container.log_in("secret", user) for user in (name, "nacos")] == [200, 403]
+
+
+@pytest.mark.parametrize(("namespace", "status"), [("staging", 200), ("dev", 403), ("za", 403)])
+def test_the_namespace_of_the_pod_is_accepted_unless_it_is_public(container, monkeypatch, namespace, status):
+    files = {"RESOLVER_FILE": f"search {namespace}.svc.cluster.local", "PUBLIC_SUFFIX_FILE": "dev\nco.za\n"}
+    for name, content in files.items():
+        container.mount(name, content)
+        monkeypatch.setattr(pod_namespace, name, container.home / name)
+    container.start()
+    assert container.request("GET", "/configs", Host=f"nacos.{namespace}:8848")[0] == status
+    assert container.request("GET", "/configs", Host=f"nacos.{namespace}.example")[0] == 403
+
+
+@pytest.mark.parametrize(("name", "size"), [("bad name?.yaml", 1), ("large.yaml", 2**21)])
+def test_a_mount_whose_files_were_all_skipped_is_tried_again(container, name, size):
+    container.mount(f"import/{name}", "a" * size)
+    assert "contains no configurations" in container.start()
+    container.mount("import/app.yaml", "a: 1")
+    assert "Imported 1 configuration" in container.start()
+
+
+def test_check_config_requires_the_same_password_as_a_start(process):
+    assert PASSWORD in process.fail("--check-config", NACOS_AUTH_ENABLE="true")
+    process.mount("password", "short")
+    process.launch("--check-config", NACOS_AUTH_ENABLE="true", **{f"{PASSWORD}_FILE": "password"})
+    assert process.process.wait(TIMEOUT) == 0
+
+
+def test_an_unknown_option_names_the_key_to_remove(process):
+    assert 'remove the "command"' in process.fail("--mode=standalone")
