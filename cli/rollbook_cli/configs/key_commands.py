@@ -33,7 +33,7 @@ from rollbook_common.configs.keys.comparison import (
     Comparison,
     UnparsableError,
 )
-from rollbook_common.configs.keys.model import DEFAULT_PROFILE, KeyedContent
+from rollbook_common.configs.keys.model import DEFAULT_PROFILE, KeyedContent, relax_name
 from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.keys.promotion import find_differences, promote, set_value
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
@@ -119,6 +119,11 @@ def _choose(comparison: Comparison, key: str, profile: str, names: list[str]) ->
     # Reporting "no changes" would be misleading if the key differs in a profile's document.
     for root in comparison.roots if not found and not profile else ():
         if find_differences(comparison, key, root.profiles[0]):
+            if root.profiles[0] not in comparison.target.profiles and len(comparison.target.profiles) > 1:
+                raise click.ClickException(
+                    f"{key} differs only in the profile {root.profiles[0]}, for which {names[1]} has no "
+                    "document. To change it in another profile, use `rollbook config set --profile`"
+                )
             options = " or ".join(f"--profile {name}" for name in root.profiles)
             raise click.ClickException(f"{key} differs only in a Spring profile; add {options}")
     if found is None:
@@ -128,6 +133,8 @@ def _choose(comparison: Comparison, key: str, profile: str, names: list[str]) ->
         if pair.change == RESPELLED and pair.target in involved:
             row = comparison.show(pair)
             click.echo(make_visible(f"Warning: {row.name} is spelled {row.target} in {names[1]}"), err=True)
+        elif pair.label.startswith("[target=") and pair.name.replace("[target=", "[") == key:
+            click.echo(make_visible(f"Note: the old item is kept unless you also name {pair.name}"), err=True)
     return found
 
 
@@ -171,6 +178,8 @@ async def set_key(
     ).differences:
         if pair.change == ADDED and not pair.is_item:
             click.echo(f"Note: {pair.name} is a new key", err=True)
+        elif pair.name != key and relax_name(pair.name) == relax_name(key):
+            click.echo(make_visible(f"Warning: {key} is spelled {pair.name} in {data_id}"), err=True)
     await _publish(api, data_id, present, target.type, content, dry_run=dry_run, prints=prints, note=note)
 
 

@@ -16,6 +16,8 @@ from rollbook_common.configs.syntax import check_syntax
 # A dot between digits is part of the number, as in 0.5 or 10.0.0.1.
 _STARTS_IN_NUMBER: Final = re.compile(rb"(?<=\d)\d|(?<=\d\.)\d")
 _ENDS_IN_NUMBER: Final = re.compile(rb"(?<=\d)\.?\d")
+_BETWEEN_DIGITS: Final = re.compile(rb"(?<=\d)\d")
+_LIKELY_KEY: Final = re.compile(rb"^[ \t\[]*+([\w.-]++)[ \t]*+(?::\s|=|\])", re.MULTILINE)
 _PLACEHOLDER: Final = re.compile(r"\$\{([\w.-]+)")
 _IN_WORD: Final = re.compile(rb"(?<=\w)\w")
 
@@ -39,7 +41,9 @@ class Replacement(NamedTuple):
     def find_warning(self, before: bytes, after: bytes, config_type: str) -> Phrase | None:
         """Return the reasons not to publish the new content unless the user insists."""
         misreading = self._find_misreading(before, after, config_type)
-        line = self._find_line(before, _STARTS_IN_NUMBER, _ENDS_IN_NUMBER)
+        # A prefix of an address, such as 192.168.1, can end before a dot.
+        at_end = _BETWEEN_DIGITS if self.old.count(".") > 1 else _ENDS_IN_NUMBER
+        line = self._find_line(before, _STARTS_IN_NUMBER, at_end)
         if not line:
             return misreading
         number = Phrase("the match on line %(line)s begins or ends inside a number", line=line)
@@ -62,9 +66,12 @@ class Replacement(NamedTuple):
         findings = check_syntax(after.decode(), config_type)
         if len(findings) > len(check_syntax(before.decode(), config_type)):
             return Phrase("the new content has a syntax error (%(finding)s)", finding=str(findings[-1]))
-        if config_type not in KEYED_TYPES:
+        side = KeyedContent(before, config_type) if config_type in KEYED_TYPES else None
+        has_unread_keys = config_type == "toml" or (side is not None and side.error)
+        if has_unread_keys and any(self.old.encode() in key for key in _LIKELY_KEY.findall(before)):
+            return Phrase("the name of a key would change too")
+        if side is None:
             return None
-        side = KeyedContent(before, config_type)
         documents = zip(side.documents, KeyedContent(after, config_type).documents, strict=False)
         return next(filter(None, (self._check_children(side, old, new, "") for old, new in documents)), None)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -26,7 +27,9 @@ RESPELLED: Final = "respelled"
 """``slave_1`` and ``slave1`` are one property, but two keys of a map. This difference cannot be promoted."""
 
 MAX_SHOWN_CHARACTERS: Final = 1000
-_LABEL_KEYS: Final = ("id", "name")
+_LABEL_KEYS: Final = ("id", "name", "resource")  # Sentinel's rules have only a resource.
+_SHORTCUT_NAME: Final = re.compile(r"\w*(?:Header|Parameter|Query|Cookie)=[^,]*|[\w.-]+(?==)")
+"""Matches the part that identifies a gateway's predicate or filter, such as ``AddRequestHeader=X-Auth``."""
 
 
 class UnparsableError(ValueError):
@@ -269,7 +272,8 @@ def _find_start(item: Key) -> Hashable:
     """Return the first key and value of a mapping, or the ``Path`` of a string such as ``Path=/orders``."""
     path, first = next(item.iter_values(), ((), item))
     value = first.scalar.value if first.scalar is not None else ""
-    return path, value if path else value.partition("=")[0]
+    shortcut = None if path else _SHORTCUT_NAME.match(value)
+    return path, shortcut[0] if shortcut else value
 
 
 def _find_label(item: Key) -> tuple[str, Key | None]:

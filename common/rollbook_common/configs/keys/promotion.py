@@ -302,7 +302,9 @@ class _Promotion:
             return self._documents.setdefault(root, max(reversed(existing), key=lambda d: bool(d.children)))
         end = len(target.text) + (not target.text.endswith("\n") and bool(target.text))
         document, profiles = Node(MAPPING, end, end), ",".join(root.profiles)
-        key = OLD_PROFILE_KEY if self._source.uses_old_profile_key else PROFILE_KEY
+        # Older versions of Spring Boot ignore the new key, and would apply the document to every profile.
+        example = target if len(target.profiles) > 1 else self._source
+        key = OLD_PROFILE_KEY if example.uses_old_profile_key else PROFILE_KEY
         heading = (
             f"---\n{key}: {format_key(profiles)}\n" if target.type == "yaml" else f"#---\n{key}={profiles}\n"
         )
