@@ -74,7 +74,8 @@ def test_a_bad_setting_and_a_bad_image_are_each_named_first(cluster, release, ku
         publish(10, "debug")
         shop("set", "image", WORKLOAD, f"app={BAD_IMAGE}")
         remedy, _ = re.findall(r"To roll back: (.*)", wait_for_state("failing"))
-        assert remedy == f"kubectl rollout undo {WORKLOAD} -n {namespace}"
+        assert remedy.startswith(f"kubectl rollout undo {WORKLOAD} -n {namespace}")
         assert BAD_IMAGE in run(f"rollbook timeline orders -n {namespace} --kind rollout")
-        kubectl(*shlex.split(remedy)[1:])
+        undo, lookup = remedy.removesuffix(")").split("$(")
+        kubectl(*shlex.split(undo + kubectl(*shlex.split(lookup)[1:]))[1:])
         wait_for_state("healthy")

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Final
 from rollbook.model.configs import guess_config_type
 from rollbook.parsers.findings import ContentError, Finding, UncheckedContentError, normalize_content
 from rollbook.parsers.properties_parser import check_properties, parse_properties
-from rollbook.parsers.toml_values import parse_toml
 from rollbook_common.configs.json_syntax import check_json, parse_commented_json
 from rollbook_common.configs.markup_syntax import XmlCheck, check_html, check_xml
 
@@ -110,6 +109,8 @@ def find_parse_error(content: bytes, format_: str) -> str:
 
 
 def _check_toml(text: str) -> Iterable[Finding]:
+    from rollbook.parsers.toml_values import parse_toml  # noqa: PLC0415  # few registries store TOML
+
     parse_toml(text, max_tables=MAX_CHECKED_TOML_TABLES)
     return ()
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 MAX_START_TIME: Final = 600.0
 """Seconds after which a starting pod is considered stuck, like a Deployment's default progress deadline."""
 MAX_WARM_UP: Final = 130.0
-"""Seconds that a pod can wait for a node, and that its running application can take to become ready.
+"""Seconds that a pod can wait for its containers to start, and that they can then take to become ready.
 
 This must exceed the timeout of the default readiness gate, for which a pod that never registers has to wait.
 """
@@ -123,13 +123,18 @@ def _find_problem(pod: _Object, statuses: list[_Object], *, is_ready: bool) -> P
         return msgspec.structs.replace(crash, fails_until=0.0)
     if has_lost_readiness(pod):
         return PodProblem(kind=NOT_READY, at=changed_at, fails_from=changed_at + MAX_UNREADY_TIME)
-    return _describe_slow_start(pod, created_at)
+    return _describe_slow_start(pod, statuses, created_at)
 
 
-def _describe_slow_start(pod: _Object, created_at: float) -> PodProblem:
+def _describe_slow_start(pod: _Object, statuses: list[_Object], created_at: float) -> PodProblem:
     if _find_condition(pod, "PodScheduled").get("reason") == "Unschedulable":
         due = created_at + MAX_WARM_UP
         return PodProblem(kind=CANNOT_START, detail="Unschedulable", at=created_at, fails_from=due)
+    if not any(_get_state(each, "running") for each in statuses):
+        # The pod is waiting for a volume, an image, or its configuration files.
+        finished = [_parse_time(_get_state(each, "terminated").get("finishedAt")) for each in statuses]
+        idle_since = max([created_at, *finished])
+        return PodProblem(kind=NOT_READY, at=idle_since, fails_from=idle_since + MAX_WARM_UP)
     main = (pod.get("status") or {}).get("containerStatuses") or ()
     # A container has not `started` while the init containers or its startup probe are still running.
     if not main or not all(each.get("started") for each in main):

@@ -168,7 +168,7 @@ def _list_rollouts(failing: FailingService, workloads: WorkloadReport) -> Iterat
         if event.action != PODS_FAILING and not failing.main_services.isdisjoint(event.services):
             rollouts.setdefault((event.namespace, event.workload), []).append(event)
     for events in rollouts.values():
-        if found := choose_rollout(events, failing.times):
+        if found := choose_rollout(events, failing.times, failing.failure.pods):
             yield Suspect(
                 change=describe_workload_event(found.event, failing.failure.key),
                 previous_version=0,

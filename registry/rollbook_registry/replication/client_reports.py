@@ -76,7 +76,6 @@ class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True):
     namespace: str
     workload: str
     revision: str
-    previous_revision: str
     working_revision: str
     images: tuple[str, ...]
     previous_images: tuple[str, ...]

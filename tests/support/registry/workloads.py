@@ -19,9 +19,14 @@ def format_age(seconds):
     return dt.datetime.fromtimestamp(time.time() - seconds, dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def make_pod(workload, revision="aaa", *, image="app:1", state="ready", age=0, number=0):
-    """Return a pod of a Deployment. ``state`` is `ready`, `starting`, or the reason for which it waits."""
+def make_pod(workload, revision="aaa", *, image="app:1", state="ready", age=0, number=0, stateful=False):
+    """Return a pod of a workload. ``state`` is `ready`, `starting`, or the reason for which it waits."""
     name, created, is_ready = f"{workload}-{revision}-p{number}", format_age(age), state == "ready"
+    owner = {"kind": "ReplicaSet", "name": f"{workload}-{revision}"}
+    labels = {"pod-template-hash": revision}
+    if stateful:
+        name, labels = f"{workload}-{number}", {"controller-revision-hash": owner["name"]}
+        owner = {"kind": "StatefulSet", "name": workload}
     status = {"name": "app", "ready": is_ready, "restartCount": 0, "imageID": f"digest-of-{image}"}
     if state in {"ready", "starting"}:
         status |= {"started": True, "state": {"running": {"startedAt": created}}}
@@ -36,8 +41,8 @@ def make_pod(workload, revision="aaa", *, image="app:1", state="ready", age=0, n
             "name": name,
             "namespace": "shop",
             "creationTimestamp": created,
-            "labels": {"pod-template-hash": revision},
-            "ownerReferences": [{"kind": "ReplicaSet", "name": f"{workload}-{revision}", "controller": True}],
+            "labels": labels,
+            "ownerReferences": [owner | {"controller": True}],
         },
         "spec": {
             "containers": [{"name": "app", "image": image}],

@@ -78,8 +78,9 @@ SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
 
 OVERVIEW_ROWS: Final = 7
 OVERVIEW_SUSPECTS: Final = 3
-MAX_EXPLAINED: Final = 5
-"""The number of services in trouble for which the overview looks up suspects and callers."""
+MAX_EXPLAINED: Final = 20
+"""The number of failing services that the overview lists with their suspects."""
+MAX_WITH_CALLERS: Final = 5
 
 DEPENDENCIES_MAX_AGE: Final = 30.0
 """Seconds for which live updates reuse the dependencies of a service. Their health is never cached."""
@@ -179,7 +180,9 @@ class ServicePages:
             failures=report.failures,
             broken_configs=len(broken),
         )
-        troubled = [*overview.troubled, *(each.key for each in overview.unhealthy_services)][:MAX_EXPLAINED]
+        troubled = [*overview.troubled, *(each.key for each in overview.unhealthy_services)][
+            :MAX_WITH_CALLERS
+        ]
         callers = await asyncio.gather(*(self._find_callers(key, request) for key in troubled))
         rollouts = [
             each

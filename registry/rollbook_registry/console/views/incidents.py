@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, NamedTuple
+
+from rollbook_common.api.timeline import Suspects
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Mapping
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.api.failures import Failure
-    from rollbook_common.api.timeline import Suspect, Suspects
+    from rollbook_common.api.timeline import Suspect
 
 
 class Incident(NamedTuple):
@@ -23,34 +26,37 @@ class Incident(NamedTuple):
 def group_incidents(
     services: list[ServiceKey], found: Mapping[ServiceKey, Suspects], limit: int
 ) -> list[Incident]:
-    """Group the services that have any of their first ``limit`` suspects in common."""
-    suspects: dict[Hashable, tuple[Suspect, list[Failure]]] = {}
-    ranks: dict[Hashable, list[int]] = {}
-    for each in found.values():
-        if each.failure is None:
-            continue
-        for rank, suspect in enumerate(each.suspects[:limit]):
-            # A workload can register several services, and its rollout has an entry for each of them.
-            change = suspect.change
-            remedy = suspect.command or suspect.previous_version
-            identity = change.workload or change.config, change.gray, change.at, remedy
-            suspects.setdefault(identity, (suspect, []))[1].append(each.failure)
-            ranks.setdefault(identity, []).append(rank)
+    """Group the services that have the same main suspect, with up to ``limit`` suspects for each service.
 
-    # Each service starts in its own group, and a shared suspect merges the groups of its services.
-    groups = {key: frozenset([key]) for key in services}
-    for _, failures in suspects.values():
-        merged = frozenset(key for failure in failures for key in groups[failure.key])
-        groups.update(dict.fromkeys(merged, merged))
-
-    # The most likely suspect of every service precedes the less likely suspects of any service.
-    ranked = [suspects[each] for each in sorted(ranks, key=lambda each: (min(ranks[each]), max(ranks[each])))]
-    unlisted = {key: len(each.suspects) - limit for key, each in found.items() if len(each.suspects) > limit}
-    return [
-        Incident(
-            [key for key in services if key in group],
-            [(suspect, failures) for suspect, failures in ranked if failures[0].key in group],
-            {key: count for key, count in unlisted.items() if key in group},
+    A suspect that several groups share appears only in the group that ranks it highest.
+    """
+    groups: dict[Hashable, Incident] = {}
+    candidates: list[tuple[int, Suspect, Failure, Incident]] = []
+    for key in services:
+        own = found.get(key) or Suspects()
+        incident = groups.setdefault(
+            _identify(own.suspects[0]) if own.suspects else key, Incident([], [], {})
         )
-        for group in dict.fromkeys(groups.values())
-    ]
+        incident.services.append(key)
+        if own.failure is not None:
+            candidates += [(rank, each, own.failure, incident) for rank, each in enumerate(own.suspects)]
+
+    # If services need different rollbacks of one configuration, the oldest version repairs all of them.
+    candidates.sort(key=lambda each: (each[0], each[1].previous_version or math.inf))
+    shown: dict[Hashable, tuple[Incident, list[Failure]]] = {}
+    for rank, suspect, failure, incident in candidates:
+        identity = _identify(suspect)
+        if identity not in shown and rank < limit:
+            shown[identity] = incident, []
+            incident.suspects.append((suspect, shown[identity][1]))
+        if identity in shown and shown[identity][0] is incident:
+            shown[identity][1].append(failure)
+        else:
+            incident.unlisted[failure.key] = incident.unlisted.get(failure.key, 0) + 1
+    return list(groups.values())
+
+
+def _identify(suspect: Suspect) -> Hashable:
+    # A workload can register several services, and its rollout has an entry for each of them.
+    change = suspect.change
+    return (change.workload, change.at, suspect.command) if change.workload else (change.config, change.gray)

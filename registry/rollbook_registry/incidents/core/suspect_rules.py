@@ -13,6 +13,7 @@ from rollbook_common.rollouts.change import Precedent, find_precedent
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from rollbook_common.api.failures import FailingPod
     from rollbook_common.api.timeline import Suspect
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.replication.client_reports import WorkloadEvent
@@ -90,7 +91,9 @@ def choose_version(
     if _is_abandoned(suspect, versions):
         return SuspectVersion(suspect, is_undone=True)
     if _is_rollback(suspect, versions) and not is_broken(suspect):
-        return SuspectVersion(suspect)  # Reverting it would restore content that someone has rolled back.
+        # Offer no remedy, because it would restore content that someone has rolled back. If a pod has become
+        # ready since, the rollback was a successful fix.
+        return SuspectVersion(suspect) if suspect.changed_at > times.ready_at else None
 
     # A pod that fails while it is running has worked with the previous version. If pods cannot start, any
     # version since the last successful start may be at fault, so go back past all the recent ones.
@@ -127,7 +130,9 @@ class SuspectRollout(NamedTuple):
     command: str
 
 
-def choose_rollout(events: Sequence[WorkloadEvent], times: FailureTimes) -> SuspectRollout | None:
+def choose_rollout(
+    events: Sequence[WorkloadEvent], times: FailureTimes, pods: Sequence[FailingPod]
+) -> SuspectRollout | None:
     """Return a workload's suspect, given its rollouts, newest first."""
     recent = [each for each in events if times.covers(each.at)]
     # An undo during the failure is a remedy rather than a suspect.
@@ -138,22 +143,27 @@ def choose_rollout(events: Sequence[WorkloadEvent], times: FailureTimes) -> Susp
     later = events[: events.index(suspect)]
     successors = {suspect.revision} | {each.revision for each in later if each.action != ROLLOUT_UNDONE}
     is_undone = any(each.revision not in successors for each in later)
-    command = "" if is_undone else _make_undo_command(events[0], suspect.working_revision)
+    command = "" if is_undone else _make_undo_command(suspect, pods)
     return SuspectRollout(suspect, is_undone, command)
 
 
-def _make_undo_command(latest: WorkloadEvent, target: str) -> str:
-    kind, _, name = latest.workload.partition("/")
-    if not target or kind not in _REVISION_NUMBERS:
+def _make_undo_command(rollout: WorkloadEvent, pods: Sequence[FailingPod]) -> str:
+    def kubectl(*arguments: str) -> str:
+        return shlex.join(["kubectl", *arguments, "-n", rollout.namespace])
+
+    kind, _, name = rollout.workload.partition("/")
+    if not rollout.working_revision or kind not in _REVISION_NUMBERS:
         return ""
-    command = shlex.join(["kubectl", "rollout", "undo", latest.workload, "-n", latest.namespace])
-    if target == latest.previous_revision:
-        return command
-    # A plain undo would return to another failed revision. Pods carry only the hash of a revision, so the
-    # command looks up its number.
+    # A plain undo can return to another failed revision, and running it twice restores the bad one. Pods
+    # carry only the hash of their revision, so the command looks up its number.
     resource, field = _REVISION_NUMBERS[kind]
-    lookup = ["kubectl", "get", f"{resource}/{name}-{target}", "-n", latest.namespace, f"-o=jsonpath={field}"]
-    return f"{command} --to-revision=$({shlex.join(lookup)})"
+    number = kubectl("get", f"{resource}/{name}-{rollout.working_revision}", f"-o=jsonpath={field}")
+    command = f"{kubectl('rollout', 'undo', rollout.workload)} --to-revision=$({number})"
+    # A StatefulSet does not replace a pod that is not ready, even after an undo.
+    stuck = [p.name for p in pods if (p.namespace, p.name.rpartition("-")[0]) == (rollout.namespace, name)]
+    if kind == "statefulset" and stuck:
+        command += f" && {kubectl('delete', 'pod', *stuck)}"
+    return command
 
 
 def rank_suspects(suspects: Iterable[Suspect], since: float) -> list[Suspect]:

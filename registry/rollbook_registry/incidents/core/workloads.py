@@ -178,6 +178,9 @@ class WorkloadTracker:
         failing = [
             (pod, details, problem) for pod, details in live if (problem := _find_failure(details, now))
         ]
+        if workload.failure and not failing and not healthy:
+            # Replacing the failing pods does not end a failure until one of the new pods is ready.
+            failing = [(pod, details, details.problem) for pod, details in live if details.problem]
         if not failing:
             workload.failure = None
             workload.ready_at = max((each.ready_at for each in healthy), default=workload.ready_at)
@@ -243,7 +246,6 @@ def _describe_event(event: _Event) -> WorkloadEvent:
         namespace=new.namespace,
         workload=new.workload,
         revision=new.revision,
-        previous_revision=old.revision,
         working_revision=event.working.sample.revision if event.working else "",
         images=tuple(image for image in new.images if image not in old.images),
         previous_images=tuple(image for image in old.images if image not in new.images),

@@ -46,9 +46,21 @@ def test_a_job_is_not_reported():
     assert read(pod) is None
 
 
-@pytest.mark.parametrize(("state", "limit"), [("PodInitializing", MAX_START_TIME), ("starting", MAX_WARM_UP)])
-def test_a_pod_has_time_to_start(state, limit):
-    details = read(make_pod("orders", state=state))
+@pytest.mark.parametrize(
+    ("state", "running", "limit"),
+    [
+        ("PodInitializing", "migrate", MAX_START_TIME),
+        ("PodInitializing", "rollbook-sidecar", MAX_WARM_UP),
+        ("starting", "rollbook-sidecar", MAX_WARM_UP),
+    ],
+)
+def test_a_pod_has_more_time_to_start_while_its_own_init_container_runs(state, running, limit):
+    pod = make_pod("orders", state=state)
+    pod["spec"]["initContainers"] = [{"name": running}]
+    pod["status"]["initContainerStatuses"] = [
+        {"name": running, "state": {"running": {"startedAt": format_age(0)}}}
+    ]
+    details = read(pod)
     assert details.problem.fails_from == details.created_at + limit
 
 

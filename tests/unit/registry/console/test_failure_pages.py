@@ -24,6 +24,7 @@ from rollbook.model.configs import make_config_key
 from rollbook_cli.commands import main
 from rollbook_common.api.failures import Failure, FailureReport
 from rollbook_common.api.timeline import Suspect, Suspects, TimelineEntry
+from rollbook_registry.console.views.incidents import group_incidents
 
 pytestmark = pytest.mark.slow
 
@@ -57,6 +58,21 @@ async def test_shared_suspects_and_caveats_appear_once(registry, ann):
         assert "shop/payments:1.5" in page
         assert "common.yml" not in page
         assert "<title>orders: it has " in await ann.open("/console/timeline")
+
+
+def test_a_harmless_shared_change_has_one_rollback_and_does_not_merge_failures():
+    def make_suspect(name, version):
+        change = TimelineEntry(at=1, kind="config", namespace="n", group="g", name=name, action="published")
+        return Suspect(change=change, previous_version=version, is_current=True, is_undone=False)
+
+    found = {}
+    for version, name in enumerate("ab", 1):
+        failure = Failure(namespace="n", group="g", service=name, because="", since=2)
+        suspects = [make_suspect(name, 1), make_suspect("common", version)]
+        found[failure.key] = Suspects(suspects=suspects, failure=failure)
+    incidents = group_incidents(list(found), found, 3)
+    assert [[each.change.name for each, _ in i.suspects] for i in incidents] == [["a", "common"], ["b"]]
+    assert incidents[1].unlisted == {failure.key: 1}
 
 
 @pytest.mark.parametrize("is_registered", [True, False])

@@ -23,7 +23,10 @@ from rollbook_registry.replication.client_reports import UsageQuestion
 pytestmark = pytest.mark.slow
 
 CRASHING = "CrashLoopBackOff"
-UNDO = "kubectl rollout undo deployment/orders -n shop"
+UNDO = (
+    "kubectl rollout undo deployment/orders -n shop --to-revision=$(kubectl get replicaset/orders-aaa "
+    r"'-o=jsonpath={.metadata.annotations.deployment\.kubernetes\.io/revision}' -n shop)"
+)
 
 
 @pytest.fixture
@@ -110,8 +113,24 @@ async def test_the_undo_skips_a_revision_that_also_failed(registry, pods, second
     failed = await pods.run_pod("orders", "bbb", image="app:2", state=CRASHING, age=60)
     await pods.run_pod("orders", "ccc", image=second_image, state=CRASHING)
     await pods.delete_pod(failed)
+    assert await list_suspects(registry) == [("orders", UNDO)]
+
+
+async def test_the_undo_of_a_stateful_set_deletes_the_stuck_pod(registry, pods):
+    await pods.run_pod("orders", stateful=True, age=600)
+    await pods.run_pod("orders", "bbb", stateful=True, image="app:2", state=CRASHING)
     ((_, command),) = await list_suspects(registry)
-    assert command.startswith(f"{UNDO} --to-revision=$(kubectl get replicaset/orders-aaa -n shop ")
+    assert "controllerrevision/orders-aaa" in command
+    assert command.endswith(" && kubectl delete pod orders-0 -n shop")
+
+
+async def test_a_failure_lasts_until_a_replacement_pod_is_ready(registry, pods):
+    failed = await pods.run_pod("orders", state=CRASHING)
+    await pods.run_pod("orders", state="starting", number=1)
+    await pods.delete_pod(failed)
+    assert await list_failing(registry) == ["orders"]
+    await pods.run_pod("orders", number=1)
+    assert await list_failing(registry) == []
 
 
 async def test_a_workload_keeps_its_services_after_its_old_pods_are_gone(registry, pods):

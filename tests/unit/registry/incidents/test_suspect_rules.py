@@ -22,6 +22,7 @@ CASES = {
     "rolled back content is skipped": (RUNNING, {300: "b", 200: "a", 60: "c"}, (4, 3)),
     "the same mistake is made again": (RUNNING, {300: "b", 200: "a", 60: "b"}, (4, 3)),
     "a rollback is not reverted": (RUNNING, {400: "b", 300: "c", 60: "b"}, (4, 0)),
+    "a successful fix is not a suspect": (RUNNING._replace(ready_at=NOW - 99), {300: "b", 200: "a"}, None),
     "broken content is skipped": (RUNNING, {300: "broken", 60: "c"}, (3, 1)),
     "the same content is not a change": (RUNNING, {60: "a"}, None),
     "a deletion is restored": (RUNNING, {60: ""}, (2, 1)),
