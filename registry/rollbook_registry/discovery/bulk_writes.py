@@ -37,6 +37,7 @@ def register_in_steps(
     check_holder: Callable[[], object],
     on_accepted: Callable[[], None] = lambda: None,
     registrant: str = "",
+    reported_ip: str | None = None,
 ) -> Steps[int]:
     """Register entries as :meth:`.RegistrationCommands.register_entries` does, and return the term.
 
@@ -60,7 +61,7 @@ def register_in_steps(
         for part, demand in zip(parts, demands, strict=True):
             yield
             check_holder()
-            term = registry.apply(_make_registration(lease, part, registrant))
+            term = registry.apply(_make_registration(lease, part, registrant, reported_ip))
             catalog.quotas.release_quotas(demand)
             outstanding.subtract(demand)
     finally:
@@ -94,9 +95,11 @@ def release_soon(registry: Registry, lease: LeaseId, reason: EventReason) -> Non
 
 
 def _make_registration(
-    lease: LeaseId, entries: Sequence[Entry], registrant: str
+    lease: LeaseId, entries: Sequence[Entry], registrant: str, reported_ip: str | None
 ) -> Callable[[Catalog, float], int]:
-    return lambda c, now: c.registrations.register_accepted_entries(lease, entries, now, registrant)
+    return lambda c, now: c.registrations.register_accepted_entries(
+        lease, entries, now, registrant, reported_ip
+    )
 
 
 def _make_removal(

@@ -179,7 +179,9 @@ class OutageTracker:
         return key in self._records and self._records[key].is_dismissed
 
     def is_known(self, key: ServiceKey) -> bool:
-        return key in self._records or self._services.get(key) is not None or key in self._history
+        service = self._services.get(key)
+        is_shared = service is not None and not service.is_private_only
+        return key in self._records or is_shared or key in self._history
 
     def list_substitutes(self, key: ServiceKey) -> list[ServiceKey]:
         """Return the services to report instead of this one, for a Dubbo consumer that subscribes to both."""

@@ -37,6 +37,7 @@ from rollbook_registry.naming.model.events import (
     ServiceRemoved,
 )
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings, make_heartbeat_clock
+from rollbook_registry.naming.model.shared_networks import SharedNetworks
 from rollbook_registry.naming.reports import drift
 from rollbook_registry.naming.reports.event_history import (
     ADDRESS_AUTHOR_PREFIX,
@@ -151,6 +152,7 @@ class Registry:
             settings.make_quotas(has_anonymous_clients=has_anonymous_clients),
             ordinal=ordinal,
             has_replicas=has_replicas,
+            shared_networks=SharedNetworks(settings.shared_networks),
         )
         self.history = EventHistory(settings.max_events)
         self.health_history = HealthHistory(self.catalog.services, clock)
@@ -269,11 +271,18 @@ class Registry:
         entry: Entry,
         client: str = "",
         interned: bool = False,  # noqa: FBT001, FBT002  # forwarding keywords would slow down the hot path
+        reported_ip: str | None = None,
     ) -> int:
         """Register an instance for a plain HTTP client, bypassing :meth:`apply` to avoid a closure."""
         try:
             term = self.catalog.http_instances.register_http_instance(
-                lease, entry, term=0, now=self.now(), interned=interned, registrant=client
+                lease,
+                entry,
+                term=0,
+                now=self.now(),
+                interned=interned,
+                registrant=client,
+                reported_ip=reported_ip,
             )
             if self.catalog.groups.nacos_pods.by_address:
                 self.catalog.groups.nacos_pods.note_http_lease(client.rpartition(" ")[2], lease)

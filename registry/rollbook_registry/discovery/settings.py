@@ -7,6 +7,7 @@ from pathlib import Path
 
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.shared_networks import SharedNetworks
 from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
 from rollbook_registry.runtime.settings_group import SettingsGroup
@@ -56,6 +57,15 @@ class DiscoverySettings(SettingsGroup):
         formula="Allow for the longest expected operator outage, such as an upgrade, a node failure, or a "
         "slow image pull.",
         danger="If the operator is down for longer, all pods without a sidecar are removed at the same time.",
+    )
+    shared_networks: tuple[str, ...] = setting(
+        (),
+        "Comma-separated NAMESPACE=CIDR items that list the shared networks of Rollbook namespaces. A "
+        "namespace can appear more than once. In these namespaces, an ephemeral instance that a Nacos client "
+        "registers at any other address is private, so only callers on the same machine receive it.",
+        formula="List the IPv4 and IPv6 networks of a test environment's pods, servers, and proxies, but not "
+        "those of developers' laptops.",
+        danger="If a network is missing, its instances receive no calls from other machines.",
     )
     saved_splits_file: Path | None = setting(
         None,
@@ -213,6 +223,7 @@ class DiscoverySettings(SettingsGroup):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        SharedNetworks(self.shared_networks)  # raises an error if an item is invalid
         self._check_order("unhealthy_after", "remove_after", may_be_equal=True)
         self._check_order("heartbeat_interval", "unhealthy_after", may_be_equal=False)
 

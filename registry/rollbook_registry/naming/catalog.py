@@ -22,6 +22,7 @@ from rollbook_registry.naming.model.fencing import EndedPods
 from rollbook_registry.naming.model.merge import group_key, make_instance, separate_instance_key
 from rollbook_registry.naming.model.overloads import OverloadHistory
 from rollbook_registry.naming.model.services import ServiceIndex
+from rollbook_registry.naming.model.shared_networks import SharedNetworks
 from rollbook_registry.naming.quotas import QuotaChecks, Quotas
 from rollbook_registry.naming.state.durable_records import DurableRecords
 from rollbook_registry.naming.state.effective_overrides import find_override
@@ -67,10 +68,12 @@ class Catalog:
         *,
         ordinal: int = 0,
         has_replicas: bool = True,
+        shared_networks: SharedNetworks | None = None,
     ) -> None:
         """If ``has_replicas`` is false, fast paths skip the :class:`LeaseWritten` event for new instances."""
         self.timings = timings
         self.ordinal = ordinal
+        self.shared_networks = shared_networks or SharedNetworks()
         self._fences_cleaned_at = 0.0
         # All parts append to this list, so it must never be replaced.
         events: list[Event] = []
@@ -85,7 +88,9 @@ class Catalog:
         self.ended_leases = EndedLeases(has_replicas=has_replicas)
         pending_writes = PendingWrites(ordinal, events)
         self.instance_lists = InstanceLists(timings, events, self.services, self.groups, self.durable_records)
-        entries = EntryTable(timings, events, self.groups, self.ended_leases, pending_writes)
+        entries = EntryTable(
+            timings, events, self.groups, self.ended_leases, pending_writes, self.shared_networks
+        )
         self.leases = LeaseTable(
             ordinal, events, self.groups, self.ended_leases, pending_writes, self.instance_lists, entries
         )
@@ -131,7 +136,7 @@ class Catalog:
             self.superseded,
             self.single_entries,
         )
-        self.expiry = ExpiryCommands(timings, events, entries, self.leases, self.overloads)
+        self.expiry = ExpiryCommands(timings, events, entries, self.leases, self.overloads, self.groups)
         self.replicated_writes = ReplicatedWriteCommands(
             events,
             self.groups,

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.model.leases import Lease
     from rollbook_registry.naming.model.overloads import OverloadHistory
     from rollbook_registry.naming.self_preservation import SelfPreservation
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable
 
@@ -45,7 +46,9 @@ class ExpiryCommands:
         entries: EntryTable,
         leases: LeaseTable,
         overloads: OverloadHistory,
+        groups: EntryGroups,
     ) -> None:
+        self._groups = groups
         self._overloads = overloads
         self._timings = timings
         self._events = events
@@ -102,9 +105,14 @@ class ExpiryCommands:
 
     def count_expirable_leases(self) -> int:
         own = self._leases.ordinal
-        return len(
-            [o for o in self._leases.by_id.values() if o.has_entries and o.origin == own and o.expires]
-        )
+        ids = [o.id for o in self._leases.by_id.values() if o.has_entries and o.origin == own and o.expires]
+        return len(ids) - len(self.find_private_leases().intersection(ids))
+
+    def find_private_leases(self) -> set[LeaseId]:
+        """Return the leases that have only private entries."""
+        groups, leases = self._groups, self._leases.by_id
+        ids = {e.lease for g in filter(None, map(groups.get, groups.private_endpoints)) for e in g.entries}
+        return {id_ for id_ in ids if all(map(groups.is_private, leases[id_].entries.values()))}
 
     def _expirable_lease(self, id_: LeaseId) -> Lease | None:
         lease = self._leases.by_id.get(id_)
@@ -188,10 +196,14 @@ class LeaseExpiry:
             return
         # Check again, because heartbeats may have arrived between the steps.
         silent = commands.find_overdue_leases(overdue, now)
+        # Laptops that go to sleep say nothing about the network, so they expire outside the budget.
+        private = commands.find_private_leases().intersection(silent)
         decision = self_preservation.select_expired_leases(
-            silent, count_leases=commands.count_expirable_leases, now=now
+            [id_ for id_ in silent if id_ not in private],
+            count_leases=commands.count_expirable_leases,
+            now=now,
         )
-        for leases in self._split_leases(decision.expired):
+        for leases in self._split_leases(decision.expired + sorted(private)):
             commands.expire_leases(leases, now)
             yield
         for leases in self._split_leases(decision.kept):

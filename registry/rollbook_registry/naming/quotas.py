@@ -160,7 +160,7 @@ class QuotaChecks:
                 ),
             ):
                 check(resource, used, share * limit, _SHARE_FLAG, flag)
-        check(_INSTANCES, services.instance_count, quotas.max_instances)
+        check(_INSTANCES, services.instance_count + services.private_count, quotas.max_instances)
         check(_SERVICES, len(services), quotas.max_services)
         for namespace in dict.fromkeys(namespace for _, namespace in demand if namespace):
             record = self._durable_records.namespaces.get(namespace)
@@ -168,7 +168,8 @@ class QuotaChecks:
                 continue
             usage = services.namespace_usage(namespace)
             if record.max_instances is not None:
-                check(("instances", namespace), usage.instances, record.max_instances)
+                private = services.namespace_counts[namespace].private if usage.services else 0
+                check(("instances", namespace), usage.instances + private, record.max_instances)
             if record.max_services is not None:
                 check(("services", namespace), usage.services, record.max_services)
 
@@ -249,7 +250,7 @@ class QuotaChecks:
         namespaces = self._durable_records.namespaces
         return (
             totals.metadata + metadata <= quotas.max_metadata
-            and services.instance_count + new <= quotas.max_instances
+            and services.instance_count + services.private_count + new <= quotas.max_instances
             and len(services) + new <= quotas.max_services
             and (
                 share == 1
@@ -264,6 +265,8 @@ class QuotaChecks:
 
     def _find_listed(self, ref: EntryRef) -> Instance | None:
         service = self._services.get(ref.service_key)
+        if service is not None and service.private and ref.key in service.private.by_key:
+            return service.private.by_key[ref.key][-1].instance
         return service.instances.get(ref.key) if service is not None else None
 
     def _metadata_growth(self, id_: LeaseId, entry: Entry) -> int:

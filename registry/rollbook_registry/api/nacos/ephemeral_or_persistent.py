@@ -45,7 +45,7 @@ class ServicePersistence:
         service = self._find_service(key)
         if service is None:
             return None
-        if len(service.instances) > service.copies:
+        if len(service.instances) > service.copies or service.private:
             return not service.persistent
         settings = self._catalog.durable_records.service_settings.get(key)
         if settings is not None and settings.ephemeral is not None:

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
     from rollbook_registry.naming.model.services import Service
+    from rollbook_registry.naming.model.shared_networks import Machine
     from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
 CACHE_MILLIS: Final = 10_000
@@ -124,6 +125,22 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
 
     def encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> bytes:
         return _encode(self.build_service_info(key, query))
+
+    def list_private_hosts(
+        self, key: ServiceKey, query: ServiceInfoQuery, machine: Machine
+    ) -> list[HostInfo]:
+        """Return the private instances that can serve a caller. If there are any, they replace the list."""
+        service = self._registry.catalog.get_service(key)
+        if service is None or service.private is None:
+            return []
+        own = query.select_instances(service.private.list_on_machine(machine))
+        serving = [i for i in own if i.healthy and i.weight and i.port != NO_PORT]
+        return self._build_hosts(key, serving, protected=False)
+
+    def encode_private_list(self, key: ServiceKey, query: ServiceInfoQuery, machine: Machine) -> bytes | None:
+        """Encode a caller's private list, which is never cached. Return ``None`` if it has none."""
+        hosts = self.list_private_hosts(key, query, machine)
+        return _encode(self._wrap_hosts(key, query, hosts, protected=False)) if hosts else None
 
     def select_shown(self, key: ServiceKey, query: ServiceInfoQuery) -> tuple[list[Instance], bool]:
         """Return the instances as callers see them, and whether the protection threshold has been reached."""

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.revocation import Revocations
     from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions
     from rollbook_registry.naming.model.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.shared_networks import Machine
 
 MIN_GZIP_BYTES: Final = 1024
 
@@ -51,6 +52,9 @@ MAX_CLIENT_NAME_LENGTH: Final = 256
 
 _SPRING_FEED: Final = "#spring"
 """Suffix for the cluster filter that identifies a feed, so that Spring callers receive separate packets."""
+
+_MACHINE_SEPARATOR: Final = "#@"
+"""Precedes the caller's address in the feed of a machine that is outside the shared networks."""
 
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -93,11 +97,14 @@ class NacosUdpCodec:
         self._service_info_cache = context.service_info_cache
 
     def encode_udp_push(self, service: ServiceKey, feed: str, token: int) -> bytes | None:
+        feed, *machine = feed.split(_MACHINE_SEPARATOR)
         lists, clusters = self._service_info_cache, feed.removesuffix(_SPRING_FEED)
         query = ServiceInfoQuery(NacosTransport.UDP, clusters, is_for_spring=clusters != feed)
-        if lists.is_large_list(service) and len(lists.select_shown(service, query)[0]) > LARGE_LIST_INSTANCES:
+        data = lists.encode_private_list(service, query, tuple(machine)) if machine else None
+        is_large = data is None and lists.is_large_list(service)
+        if is_large and len(lists.select_shown(service, query)[0]) > LARGE_LIST_INSTANCES:
             return None
-        data = lists.get_encoded_list(service, query)
+        data = data or lists.get_encoded_list(service, query)
         packet = _encode(_PushPacket("dom", data.decode(), token))
         # Favor speed over size, and omit the timestamp so that the output is deterministic.
         return packet if len(packet) < MIN_GZIP_BYTES else gzip.compress(packet, compresslevel=1, mtime=0)
@@ -138,6 +145,7 @@ class NacosUdpSubscribers:
         app: str,
         *,
         identity: ClientIdentity,
+        machine: Machine = (),
     ) -> None:
         if not supports_udp_push(user_agent):
             return
@@ -146,6 +154,8 @@ class NacosUdpSubscribers:
         details = (user_agent[:MAX_CLIENT_NAME_LENGTH], app[:MAX_CLIENT_NAME_LENGTH])
         can_read = self._make_filter(identity)
         feed = query.clusters + _SPRING_FEED if query.is_for_spring else query.clusters
+        if machine:
+            feed = _MACHINE_SEPARATOR.join((feed, *machine))
         try:
             service_names.check_cluster_filter(query.clusters)
             self._subscriptions.add_udp_subscription(
@@ -185,9 +195,7 @@ class NacosUdpSubscribers:
                 waiting_for=waiting_for or 0.0,
             )
             key, feed = subscription.feed.service, subscription.feed.clusters
-            ignores_weights = not feed.endswith(_SPRING_FEED) and self._is_spring_caller(
-                subscription.address, key
-            )
+            ignores_weights = _SPRING_FEED not in feed and self._is_spring_caller(subscription.address, key)
             support = IGNORES_WEIGHTS if ignores_weights else FULL_SUPPORT
             yield ClientSubscription(service=key, progress=progress, split_support=support)
 
@@ -201,5 +209,5 @@ class NacosUdpSubscribers:
         for s in self._subscriptions:
             user_agent, app = s.client_details if isinstance(s.client_details, tuple) else ("", "")
             client_id = f"{format_url_host(s.address)}:{s.port}#true"
-            clusters = s.feed.clusters.removesuffix(_SPRING_FEED)
+            clusters = s.feed.clusters.partition(_MACHINE_SEPARATOR)[0].removesuffix(_SPRING_FEED)
             yield NacosSubscription(s.feed.service, clusters, client_id, s.address, s.port, user_agent, app)

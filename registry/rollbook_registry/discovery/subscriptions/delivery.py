@@ -210,7 +210,11 @@ class ListDelivery:
         """Return the frame to send, or queue the subscription if it needs a large service's full list."""
         topic, subscriber = subscription.topic, subscription.subscriber
         base_version = subscription.sent_version if subscriber.receives_deltas else NO_VERSION
-        data = self._frames.encode_list(topic, topic.key, service, base_version, subscriber.encoding)
+        data = None
+        if service is not None and service.private:
+            data = subscriber.encode_private_push(topic.key, self._frames.format_revision(version))
+        if data is None:
+            data = self._frames.encode_list(topic, topic.key, service, base_version, subscriber.encoding)
         if data is None:
             subscription.sent_version = QUEUED_VERSION
             self._large_lists.add_subscription(subscription)
@@ -234,7 +238,9 @@ class ListDelivery:
         else:
             subscription.sent_version = version
             self._start_ack_timeout(subscription)
-            subscriber.send_frame(data)
+            # A private instance may have been registered while the subscription was queued.
+            key, revision = subscription.topic.key, self._frames.format_revision(version)
+            subscriber.send_frame(subscriber.encode_private_push(key, revision) or data)
 
     def _start_ack_timeout(self, subscription: Subscription) -> None:
         self._unacknowledged.setdefault(subscription, self._clock())

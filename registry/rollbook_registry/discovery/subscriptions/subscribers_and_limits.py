@@ -81,6 +81,10 @@ class Subscriber:
     def send_frame(self, data: bytes) -> None:
         raise NotImplementedError
 
+    def encode_private_push(self, _key: ServiceKey, _revision: str, /) -> bytes | None:
+        """Return a frame with this subscriber's private instances, or ``None`` to send the shared list."""
+        return None
+
     def encode_large_list(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
         """Return the same bytes as ``encoding.encode_frame``, reading all mutable state in the first step."""
         encode = protocol.FrameCodec(self.encoding.subprotocol).encode_frame

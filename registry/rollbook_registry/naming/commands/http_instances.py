@@ -70,6 +70,7 @@ class HttpInstanceCommands:
         now: float,
         interned: bool = False,
         registrant: str = "",
+        reported_ip: str | None = None,
     ) -> int:
         """Register an instance for a plain HTTP client, and return the term of its lease.
 
@@ -82,10 +83,11 @@ class HttpInstanceCommands:
             entry = self._entries.interner.intern_entry(entry)
         ref = entry.ref
         follows_pod = ref.ip in self._groups.nacos_pods.by_address
-        if id_ not in self._leases.by_id and group_key(ref) not in self._groups and not follows_pod:
+        needs_merge = follows_pod or entry.namespace in self._entries.shared_networks.by_namespace
+        if id_ not in self._leases.by_id and group_key(ref) not in self._groups and not needs_merge:
             return self._single_entries.register_single_entry(id_, entry, ref, term, now, registrant)
         lease = self._leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=term, epoch=0, now=now)
-        lease_entry = self._entries.register_entry(lease, entry, now, registrant)
+        lease_entry = self._entries.register_entry(lease, entry, now, registrant, reported_ip)
         lease_entry.term = lease.term
         lease.protected = False
         self._superseded.remove_superseded_entries(lease, (lease_entry,), now)

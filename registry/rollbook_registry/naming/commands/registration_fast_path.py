@@ -119,6 +119,8 @@ class SingleEntryCommands:
         if len(write.put) != 1 or write.ended or write.synced or not write.kind.is_publisher:
             return None
         entry = write.put[0].entry
+        if write.put[0].private_to is not None:
+            return None
         if entry.owner or entry.service == REPORT_SERVICE or entry.ip in self._groups.nacos_pods.by_address:
             return None
         ref = entry.ref

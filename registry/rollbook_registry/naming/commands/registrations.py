@@ -195,6 +195,7 @@ class RegistrationCommands:
         *,
         replaced: Collection[Entry] = (),
         registrant: str = "",
+        reported_ip: str | None = None,
     ) -> int:
         """Register or update instances under an attached lease, and return the lease's term.
 
@@ -208,7 +209,9 @@ class RegistrationCommands:
         entries = list(entries)
         if entries:  # A gRPC client deregisters by replacing its entries with none.
             self._check_new_entries(id_, entries, now, limited=lease.expires)
-        registered = [self._entries.register_entry(lease, entry, now, registrant) for entry in entries]
+        registered = [
+            self._entries.register_entry(lease, entry, now, registrant, reported_ip) for entry in entries
+        ]
         if replaced:
             refs = {entry.ref for entry in entries}
             for ref in [entry.ref for entry in replaced]:
@@ -227,7 +230,12 @@ class RegistrationCommands:
         self._quotas.check_demand(demand)
 
     def register_accepted_entries(
-        self, id_: LeaseId, entries: Iterable[Entry], now: float, registrant: str = ""
+        self,
+        id_: LeaseId,
+        entries: Iterable[Entry],
+        now: float,
+        registrant: str = "",
+        reported_ip: str | None = None,
     ) -> int:
         """Register some of the entries that :meth:`check_bulk_registration` has accepted.
 
@@ -241,7 +249,7 @@ class RegistrationCommands:
                     self._check_new_entries(id_, (entry,), now, limited=False)
                 except Problem:
                     continue
-                registered.append(self._entries.register_entry(lease, entry, now, registrant))
+                registered.append(self._entries.register_entry(lease, entry, now, registrant, reported_ip))
         return self._finish_registration(lease, registered, now)
 
     def complete_operator_sync(self, id_: LeaseId, now: float) -> None:

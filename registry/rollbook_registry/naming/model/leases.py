@@ -108,6 +108,7 @@ class LeaseEntry(msgspec.Struct, gc=False, kw_only=True, eq=False):
         failure: The publisher's reason for ``down``, such as "Connection refused".
         proven: Whether the publisher has reported the application's state at least once.
         registrant: The client that registered the entry, as described in ``registrants.py``.
+        private_to: The addresses of its machine, if it was registered outside the shared networks.
         listed_alone: The resulting instance, if this is the only entry for its pod or endpoint.
     """
 
@@ -128,6 +129,7 @@ class LeaseEntry(msgspec.Struct, gc=False, kw_only=True, eq=False):
     silent: bool = False
     orphan: bool = False
     registrant: str = ""
+    private_to: tuple[str, ...] | None = None
     listed_alone: Instance | None = None
 
     @property
@@ -300,6 +302,7 @@ class EntryRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defa
     proven: bool = True
     silent: bool = False
     registrant: str = ""
+    private_to: tuple[str, ...] | None = None
 
 
 class LeaseWrite(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
@@ -377,6 +380,7 @@ def make_entry_record(lease_entry: LeaseEntry) -> EntryRecord:
         proven=lease_entry.proven,
         silent=lease_entry.silent,
         registrant=registrant,
+        private_to=lease_entry.private_to,
     )
 
 

@@ -21,6 +21,7 @@ from rollbook.model.identifiers import DEFAULT_GROUP, InstanceKey, ServiceKey, f
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.nacos_client.copy_marks import has_leftover_edit
 from rollbook_registry.naming.model.metadata_size import metadata_size
+from rollbook_registry.naming.model.private_instances import PrivateInstance, PrivateInstances
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
@@ -73,6 +74,7 @@ class NamespaceCounts(msgspec.Struct, gc=False):
     healthy: int = 0
     persistent: int = 0
     persistent_healthy: int = 0
+    private: int = 0
 
 
 class Service(msgspec.Struct, gc=False, eq=False):
@@ -89,6 +91,8 @@ class Service(msgspec.Struct, gc=False, eq=False):
         claimed_ephemeral: Whether a Nacos registration claimed the service as ephemeral, or ``None`` if it is
             unclaimed.
         health_record: The service's record in `HealthHistory`, until its counts change for the first time.
+        private: The private instances, if there are any. They are not part of ``instances`` or its counts.
+        is_private_only: Whether a private instance created the service, and it has never had a shared one.
     """
 
     key: ServiceKey
@@ -102,6 +106,8 @@ class Service(msgspec.Struct, gc=False, eq=False):
     persistent: int = 0
     claimed_ephemeral: bool | None = None
     health_record: tuple[int, ...] = ()
+    private: PrivateInstances | None = None
+    is_private_only: bool = False
     _digest: int | None = None
     _clusters: Counter[str] | None = None
     # Each change starts a new line with the previous version, followed by the affected keys. Text takes much
@@ -134,6 +140,7 @@ class Service(msgspec.Struct, gc=False, eq=False):
             if (old := instances.get(instance.key)) is not None:
                 self._count_instance(old, -1)
             instances[instance.key] = instance
+            self.is_private_only = False
             self._count_instance(instance, 1)
         for key in drop:
             self._count_instance(instances.pop(key), -1)
@@ -229,6 +236,9 @@ class ServiceIndex:
         # Bind dict.get directly to avoid a method call. Each registration calls it several times.
         self.get: Callable[[ServiceKey], Service | None] = self._services.get
         self.instance_count = 0
+        self.private_count = 0
+        self.with_private: set[ServiceKey] = set()
+        self.private_addresses: Counter[str] = Counter()
         self.totals = ServiceTotals()
         self._digest = 0
         self._service_digests: dict[ServiceKey, int] = {}
@@ -311,6 +321,37 @@ class ServiceIndex:
         self.instance_count += len(service.instances) - old_count
         if self._tracks_digests:
             self._outdated_digests[service.key] = None
+
+    def find_private(self, key: ServiceKey, instance_key: InstanceKey) -> list[PrivateInstance]:
+        service = self.get(key)
+        return service.private.by_key.get(instance_key, []) if service and service.private else []
+
+    def replace_private(self, key: ServiceKey, instance_key: InstanceKey, new: list[PrivateInstance]) -> None:
+        """Replace the private instances at an endpoint. The caller must then publish a new version."""
+        service = self.get(key)
+        if service is None:
+            service = self.add_service(key)
+            service.is_private_only = True
+        private = service.private = service.private or PrivateInstances()
+        self.with_private.add(key)
+        for each in private.replace_instances(instance_key, new):
+            self._count_private(key.namespace, each, -1)
+        for each in new:
+            self._count_private(key.namespace, each, 1)
+        if not private.by_key:
+            service.private = None
+            self.with_private.remove(key)
+
+    def _count_private(self, namespace: str, private: PrivateInstance, sign: int) -> None:
+        self.private_count += sign
+        self.namespace_counts[namespace].private += sign
+        self.totals.ownerless += sign
+        self.totals.metadata += sign * private.metadata_size
+        self.totals.ownerless_metadata += sign * private.metadata_size
+        for address in private.machine:
+            self.private_addresses[address] += sign
+            if not self.private_addresses[address]:
+                del self.private_addresses[address]
 
     def add_service(self, key: ServiceKey) -> Service:
         if key.namespace not in self._namespaces:

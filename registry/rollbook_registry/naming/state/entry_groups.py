@@ -75,6 +75,8 @@ class EntryGroups:
 
     Pod reports are kept in ``nacos_pods`` instead of a group. They produce no instances, but they affect all
     the groups at their pod's addresses.
+
+    Private entries are left out of the merge, so they never appear in a group's ``listed`` instances.
     """
 
     def __init__(self, totals: ServiceTotals) -> None:
@@ -86,6 +88,10 @@ class EntryGroups:
         self._at_address: dict[str, GroupKey | set[GroupKey]] = make_staggered_index(2)
         self.pending_merges: dict[GroupKey, None] = {}
         self.nacos_pods = NacosPodIndex()
+        self.private_endpoints: set[EntryRef] = set()
+        """The groups in which an entry has ``private_to``, or had it at the last merge."""
+        self.private_changes: dict[EntryRef, list[LeaseEntry]] = {}
+        """The private entries of the groups that have just been merged, for `InstanceLists` to publish."""
         self.silent_pods: dict[str, float] = {}
         self.departures: deque[_Departure] = deque(maxlen=MAX_DEPARTURES)
         self.override_sizes: dict[GroupKey, int] = {}
@@ -101,6 +107,16 @@ class EntryGroups:
         instance = group.listed_alone
         listed = (ListedInstance(group.entry.service_key, instance),) if instance is not None else ()
         return EntryGroup((group,), listed)
+
+    def is_private(self, lease_entry: LeaseEntry) -> bool:
+        """Return whether an entry is private. A pod's entry never is, even if the pod is reported later."""
+        return lease_entry.private_to is not None and lease_entry.ref.ip not in self.nacos_pods.by_address
+
+    def _set_private_aside(self, ref: EntryRef, entries: tuple[LeaseEntry, ...]) -> tuple[LeaseEntry, ...]:
+        self.private_changes[ref] = [e for e in entries if self.is_private(e)]
+        if all(e.private_to is None for e in entries):
+            self.private_endpoints.remove(ref)
+        return tuple(e for e in entries if not self.is_private(e))
 
     def _store_group(self, key: GroupKey, entries: tuple[LeaseEntry, ...], listed: ListedInstances) -> None:
         for lease_entry in entries:
@@ -119,6 +135,8 @@ class EntryGroups:
             return
         key = group_key(lease_entry.ref)
         self.pending_merges[key] = None
+        if lease_entry.private_to is not None:
+            self.private_endpoints.add(lease_entry.ref)
         group = self.get(key)
         if group is None:
             self._store_group(key, (lease_entry,), ())
@@ -141,6 +159,8 @@ class EntryGroups:
         """Remove the only entry of an endpoint that has no pod. The caller must remove its instance."""
         ref = lease_entry.ref
         del self._groups[ref]
+        if lease_entry.private_to is not None:
+            self.private_endpoints.discard(ref)
         self._unindex_address(ref.ip, ref)
         if self.override_sizes:
             self.exclude_override_size(ref, 0)
@@ -236,7 +256,10 @@ class EntryGroups:
             group = self.get(key)
             if group is None:
                 continue
-            merged = merge_entries(group.entries)
+            shared = group.entries
+            if self.private_endpoints and key in self.private_endpoints and not isinstance(key, str):
+                shared = self._set_private_aside(key, shared)
+            merged = merge_entries(shared)
             before, after = group.listed, adjust(key, merged.listed)
             if isinstance(key, str):
                 if merged.silent:

@@ -13,6 +13,7 @@ from rollbook_registry.naming.model.leases import EntryInterner, EntryRecord, Le
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import LeaseId
+    from rollbook_registry.naming.model.shared_networks import SharedNetworks
     from rollbook_registry.naming.state.ended_leases import EndedLeases
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.pending_writes import PendingWrites
@@ -41,7 +42,9 @@ class EntryTable:
         groups: EntryGroups,
         ended_leases: EndedLeases,
         pending_writes: PendingWrites,
+        shared_networks: SharedNetworks,
     ) -> None:
+        self.shared_networks = shared_networks
         self._timings = timings
         self._events = events
         self._groups = groups
@@ -52,7 +55,10 @@ class EntryTable:
         """Entries that their replica has removed, kept as orphans until their replacements arrive."""
         self._order = 0
 
-    def register_entry(self, lease: Lease, entry: Entry, now: float, registrant: str = "") -> LeaseEntry:
+    def register_entry(
+        self, lease: Lease, entry: Entry, now: float, registrant: str = "", reported_ip: str | None = None
+    ) -> LeaseEntry:
+        """Store an entry. Only Nacos clients have a ``reported_ip``, which is empty if they report none."""
         old = lease.find_entry(entry.ref)
         interned = self._intern_entry(entry, old)
         lease_entry = self.make_lease_entry(lease, interned, interned.ref, old, now)
@@ -60,6 +66,8 @@ class EntryTable:
         if old is not None and registrant == entry.ip and old.relayed_pod:
             registrant = old.registrant
         lease_entry.registrant = registrant
+        if reported_ip is not None and entry.namespace in self.shared_networks.by_namespace:
+            lease_entry.private_to = self.shared_networks.find_private_machine(entry, registrant, reported_ip)
         self.store_entry(lease, lease_entry, old)
         if old is not None and old.silent:
             self.record_entry_event(lease_entry, EventReason.RECOVERED)
@@ -112,6 +120,7 @@ class EntryTable:
             silent=record.silent,
             orphan=lease.orphan,
             registrant=sys.intern(record.registrant),
+            private_to=record.private_to,
         )
 
     def _intern_entry(self, entry: Entry, old: LeaseEntry | None) -> Entry:
@@ -204,4 +213,6 @@ class EntryTable:
         if ref.service == REPORT_SERVICE and lease_entry.is_pod_report:
             self._events.append(PodReported(reason))
             return
+        if lease_entry.private_to is not None and self._groups.is_private(lease_entry):
+            return  # Outages, suspects, and staged rollouts would treat the event as evidence.
         self._events.append(EntryEvent(ref.service_key, ref, lease_entry.lease, reason))

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook_registry.naming.model.events import Event, ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model.merge import merge_entries
 from rollbook_registry.naming.model.metadata_size import metadata_size
+from rollbook_registry.naming.model.private_instances import PrivateInstance
 from rollbook_registry.naming.state.effective_overrides import apply_overrides
 from rollbook_registry.naming.state.pod_instances import follow_pod
 
@@ -70,6 +72,24 @@ class InstanceLists:
             self.update_service(service, instances, drop.pop(service, ()), now)
         for service, keys in drop.items():
             self.update_service(service, (), keys, now)
+        if self._groups.private_changes:
+            self._publish_private_changes(now)
+
+    def _publish_private_changes(self, now: float) -> None:
+        """Update the private instances. A new version triggers the pushes and advances ``lastRefTime``."""
+        changes, self._groups.private_changes = self._groups.private_changes, {}
+        changed: dict[ServiceKey, None] = {}
+        for ref, entries in changes.items():
+            private = [
+                PrivateInstance(one.instance, e.private_to or (), metadata_size(e.entry.metadata))
+                for e in sorted(entries, key=lambda e: (not e.orphan, e.alive, e.order, e.lease))
+                for one in self._apply_overrides(merge_entries([e]).listed)
+            ]
+            if private != self._services.find_private(ref.service_key, ref.key):
+                self._services.replace_private(ref.service_key, ref.key, private)
+                changed[ref.service_key] = None
+        for key in changed:
+            self.update_service(key, (), (), now)
 
     def _take_new_listings(self) -> list[tuple[ListedInstances, ListedInstances]]:
         new_groups, self.new_groups = self.new_groups, {}
@@ -119,7 +139,12 @@ class InstanceLists:
 
     def remove_empty_service(self, key: ServiceKey) -> bool:
         service = self._services.get(key)
-        if service is None or service.instances or key in self._durable_records.service_settings:
+        if (
+            service is None
+            or service.instances
+            or service.private
+            or key in self._durable_records.service_settings
+        ):
             return service is None
         self._remove_service(key)
         return True
@@ -128,7 +153,7 @@ class InstanceLists:
         """Remove the services without settings that have been empty for ``empty_service_ttl``."""
         for service_key in list(self._empty_services):
             service = self._services.get(service_key)
-            if service is None or service.instances:
+            if service is None or service.instances or service.private:
                 self._empty_services.pop(service_key, None)
             elif (
                 now - self._empty_services.get(service_key, now) >= self._timings.empty_service_ttl

@@ -31,7 +31,7 @@ from rollbook_registry.replication.client_reports import ClientReport, UsageQues
 PROTOCOL_VERSION: Final = 1
 """Peers may be one version ahead or behind, which allows rolling upgrades and rollbacks."""
 
-MERGE_RULES_VERSION: Final = 7
+MERGE_RULES_VERSION: Final = 8
 """Version of the rules that merge entries into instance lists.
 
 Increment it whenever the same entries would produce different lists. Replicas with different versions do not

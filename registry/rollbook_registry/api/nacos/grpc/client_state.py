@@ -47,6 +47,7 @@ from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Sub
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import CONNECTION_LEASE_PREFIX, LeaseKind
 from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.model.shared_networks import Machine, identify_machine
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.relayed_pods import RelayedPod
     from rollbook_registry.api.nacos.service_info import ServiceInfoCache
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
+    from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 log = structlog.get_logger("rollbook.nacos")
@@ -168,6 +170,10 @@ class GrpcPushEncoder:
         yield
         return push
 
+    def encode_private_push(self, key: ServiceKey, revision: str, machine: Machine) -> bytes | None:
+        data = self._service_info_cache.encode_private_list(key, self._query, machine)
+        return data and self._wrap_list(key, revision, data)
+
     def _wrap_list(self, key: ServiceKey, revision: str, data: bytes | bytearray) -> bytes:
         request_id = str(PushId(revision, key, self._query.clusters))
         return encode_message(NotifySubscriber(request_id=request_id, service_info=msgspec.Raw(data)))
@@ -196,6 +202,9 @@ class GrpcSubscriber(Subscriber):
     def encode_large_list(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
         return self.encoding.encode_large_push(snapshot)
 
+    def encode_private_push(self, key: ServiceKey, revision: str, /) -> bytes | None:
+        return self.encoding.encode_private_push(key, revision, self._connection.machine)
+
     def describe_client(self) -> tuple[str, str]:
         peer = self._connection.peer
         return peer.app or peer.user_agent, peer.ip
@@ -212,7 +221,7 @@ class GrpcSubscriber(Subscriber):
         return IGNORES_WEIGHTS if is_spring else FULL_SUPPORT
 
     def list_registered_services(self) -> Iterable[ServiceKey]:
-        return self._connection.published_entries
+        return self._connection.list_shared_services()
 
     def handle_ack_timeout(self, key: ServiceKey, seconds: float) -> None:
         self._connection.stream.terminate_stream(
@@ -240,6 +249,7 @@ class NacosConnection:
         "_last_renewed_at",
         "_latest_write",
         "_lease_holder",
+        "_machine",
         "_subscribers",
         "_unpublished_services",
         "_withheld_services",
@@ -272,6 +282,7 @@ class NacosConnection:
         self.last_active_at = now
         self.published_entries: dict[ServiceKey, list[Entry]] = {}
         self.registrant = ""
+        self._machine: Machine | None = None
         self._entry_count = 0
         self._large_list_turn: asyncio.Lock | None = None
         self._latest_write: asyncio.Task[None] | None = None
@@ -309,6 +320,43 @@ class NacosConnection:
         """A lock for queries of large lists, which is created lazily because few clients need it."""
         self._large_list_turn = self._large_list_turn or asyncio.Lock()
         return self._large_list_turn
+
+    @property
+    def machine(self) -> Machine:
+        """The addresses whose private instances this client receives."""
+        if self._machine is None:
+            self._machine = self._identify_machine()
+        return self._machine
+
+    def _identify_machine(self, registered_ip: str = "") -> Machine:
+        peer = self.peer
+        if peer.pod is not None or peer.is_bridge:
+            return ()
+        return identify_machine(peer.reported_ip, registered_ip, source=peer.ip)
+
+    def _note_registered_address(self, ip: str) -> None:
+        """Recognize the client by the address that it registers, and push the lists that this can change."""
+        before, self._machine = self.machine, self._identify_machine(ip)
+        if set(before) == set(self._machine):
+            return
+
+        def publish_again(catalog: Catalog, now: float) -> None:
+            for subscriber in self._subscribers.values():
+                for key in catalog.services.with_private.intersection(subscriber.subscriptions):
+                    catalog.instance_lists.update_service(key, (), (), now)
+
+        self._context.registry.apply(publish_again)
+
+    def list_shared_services(self) -> Iterable[ServiceKey]:
+        """Return the services in which the client has registered an instance that is not private."""
+        services = self._context.registry.catalog.services
+        if not services.with_private:
+            return self.published_entries
+        return [
+            key
+            for key, entries in self.published_entries.items()
+            if not all(services.find_private(key, entry.ref.key) for entry in entries)
+        ]
 
     def list_subscribers(self) -> list[Subscriber]:
         return list(self._subscribers.values())
@@ -484,6 +532,7 @@ class NacosConnection:
             check_holder=check_holder,
             on_accepted=lambda: self._remember_entries(key, entries),
             registrant=self.registrant,
+            reported_ip=None if self.peer.pod else self.peer.reported_ip,
         )
         lease = registry.catalog.get_lease(lease_id)
         unwanted = dict.fromkeys(ref for ref in (lease.entries if lease else ()) if ref.service_key == key)
@@ -498,6 +547,8 @@ class NacosConnection:
         self._entry_count += len(entries) - len(self.published_entries.get(key, ()))
         if entries:
             self.published_entries[key] = list(entries)
+            if key.namespace in self._context.registry.catalog.shared_networks.by_namespace:
+                self._note_registered_address(entries[0].ip)
         else:
             del self.published_entries[key]
 
@@ -517,7 +568,12 @@ class NacosConnection:
         former = self.published_entries.get(key, ())
         self._context.registry.apply(
             lambda c, now: c.registrations.register_entries(
-                lease_id, entries, now, replaced=former, registrant=self.registrant
+                lease_id,
+                entries,
+                now,
+                replaced=former,
+                registrant=self.registrant,
+                reported_ip=None if self.peer.pod else self.peer.reported_ip,
             ),
             commit=False,  # The gRPC port commits before it sends a response.
         )

@@ -174,6 +174,9 @@ class NamingRequestHandlers:
         self, connection: NacosConnection, key: ServiceKey, query: ServiceInfoQuery
     ) -> msgspec.Raw:
         lists = self._context.service_info_cache
+        has_private = key in self._context.registry.catalog.services.with_private
+        if has_private and (private := lists.encode_private_list(key, query, connection.machine)):
+            return msgspec.Raw(private)
         data = lists.find_encoded_list(key, query)
         if data is None:
             # Encode one large list at a time, so that a client's concurrent queries do not each hold a copy.

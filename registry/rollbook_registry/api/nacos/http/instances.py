@@ -22,6 +22,7 @@ from rollbook.model.identifiers import (
     format_instance_key,
     unmap_ipv4,
 )
+from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
 from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
@@ -49,6 +50,7 @@ from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.model.registrants import POD_PREFIX
+from rollbook_registry.naming.model.shared_networks import Machine, identify_machine
 from rollbook_registry.naming.state.pod_ownership import (
     find_relayed_pod,
     is_protected_from,
@@ -136,6 +138,7 @@ class InstanceHandlers:
         self._access = context.service_access
         self._groups = context.registry.catalog.groups
         self._switches = switches
+        self._networks = context.registry.catalog.shared_networks
         self._udp_subscribers = udp_subscribers
         self._heartbeat_counts = context.metrics.heartbeats.counts
         self._heartbeat_replies: dict[tuple[int, bool, bool], HttpReply] = {}
@@ -173,7 +176,7 @@ class InstanceHandlers:
         if lease in self._registry.catalog.leases.by_id:
             self._check_can_use_lease(lease, entry.ref, client)
         self._service_persistence.register_immediately(
-            entry.service_key, self._registry.register_http_instance, lease, entry, client, interned
+            entry.service_key, self._registry.register_http_instance, lease, entry, client, interned, ""
         )
 
     def _check_can_use_lease(self, lease: LeaseId, ref: EntryRef, client: str) -> None:
@@ -314,9 +317,18 @@ class InstanceHandlers:
             self._check_can_use_lease(held.lease, held.ref, name_registrant(identity, address))
         elif not held.registrant and identity.role is Role.POD:
             self._claim_for_pod(held, identity, address)
+        elif held.private_to is not None or held.ref.namespace in self._networks.by_namespace:
+            self._update_privacy(held, name_registrant(identity, address))
         self._registry.record_http_heartbeat(held.lease, held.ref, term=0)
         self._heartbeat_counts["nacos", "heard"] += 1
         return held.entry
+
+    def _update_privacy(self, held: LeaseEntry, client: str) -> None:
+        """Register an entry again if ``--shared-networks`` has changed, because its client never will."""
+        registrant = held.registrant or client
+        machine = self._networks.find_private_machine(held.entry, registrant, "")
+        if (machine is None) != (held.private_to is None):
+            self._registry.register_http_instance(held.lease, held.entry, registrant, reported_ip="")
 
     def _claim_for_pod(self, held: LeaseEntry, identity: ClientIdentity, address: str) -> None:
         """Record the pod as the registrant of an entry that an older registry created or took over.
@@ -378,16 +390,26 @@ class InstanceHandlers:
         )
         find, subscribers = self._service_info_cache.find_encoded_list, self._udp_subscribers
         wrap_json = codec.wrap_json
+        can_be_private = key.namespace in self._networks.by_namespace
+        reported_ip = parameters.get_text("clientIP" if codec is V1 else "ip") if can_be_private else ""
 
         def answer(client_ip: str, user_agent: str, identity: ClientIdentity) -> HttpReply | None:
+            machine = self._identify_caller(key, reported_ip, client_ip, user_agent) if can_be_private else ()
             if port > 0:
                 subscribers.subscribe_http_client(
-                    key, query, client_ip, port, user_agent, app, identity=identity
+                    key, query, client_ip, port, user_agent, app, identity=identity, machine=machine
                 )
+            if machine and (private := self._service_info_cache.encode_private_list(key, query, machine)):
+                return wrap_json(private)
             data = find(key, query)
             return None if data is None else wrap_json(data)
 
         return answer
+
+    def _identify_caller(self, key: ServiceKey, reported_ip: str, source: str, user_agent: str) -> Machine:
+        if user_agent.startswith(BRIDGE_USER_AGENT):
+            return ()
+        return self._networks.omit_shared(key.namespace, identify_machine(reported_ip, source=source))
 
     async def stream_instance_list(self, request: RequestContext) -> Any:
         """Send a list, even if it is too large for the fast path."""
@@ -406,6 +428,12 @@ class InstanceHandlers:
         parameters.require_typed("serviceName")
         query = ServiceInfoQuery(NacosTransport.HTTP, parameters.get_text("clusterName"))
         key = parameters.get_target_service()
+        if key.namespace in self._networks.by_namespace:
+            machine = self._identify_caller(
+                key, parameters.get_text("ip"), request.client_ip, request.user_agent
+            )
+            if private := self._service_info_cache.list_private_hosts(key, query, machine):
+                return private
         hosts = self._service_info_cache.iterate_hosts(key, query)
         return (
             await request.codec.encode_large_result(hosts)
@@ -628,7 +656,15 @@ class InstanceHandlers:
         # Search by cluster instead of scanning every instance, because a whole fleet may be re-registering
         # through heartbeats at the same time.
         service = self._registry.catalog.get_service(ref.service_key)
-        return [msgspec.structs.replace(ref, cluster=c) for c in (service.clusters if service else ())]
+        clusters = service.clusters if service else ()
+        if service is not None and service.private:
+            clusters = dict.fromkeys([*clusters, *(i.cluster for i in self._list_private_at(ref))])
+        return [msgspec.structs.replace(ref, cluster=c) for c in clusters]
+
+    def _list_private_at(self, ref: EntryRef) -> list[Instance]:
+        service = self._registry.catalog.get_service(ref.service_key)
+        instances = (each.instance for each in service.private or ()) if service is not None else ()
+        return [i for i in instances if i.port == ref.port and i.ip == ref.ip]
 
     def _is_http_registered(self, ref: EntryRef) -> bool:
         lease = self._registry.catalog.get_lease(http_lease_id(ref))
@@ -662,6 +698,8 @@ class InstanceHandlers:
             )
 
     def _require_instance(self, ref: EntryRef) -> Instance:
+        if private := self._registry.catalog.services.find_private(ref.service_key, ref.key):
+            return private[-1].instance
         service = self._registry.catalog.get_service(ref.service_key)
         if service is None or not service.instances:
             name = grouped_service_name(ref.service_key)

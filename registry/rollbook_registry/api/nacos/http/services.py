@@ -132,7 +132,8 @@ class ServiceHandlers:
     async def delete_service(self, request: RequestContext) -> None:
         request.codec.require(request.parameters, "serviceName")
         key = request.parameters.get_target_service()
-        if self._require_service(key).instances:
+        service = self._require_service(key)
+        if service.instances or service.private:
             raise NacosError(
                 f"Service {grouped_service_name(key)} is not empty, can't be delete. "
                 "Please unregister instance first",

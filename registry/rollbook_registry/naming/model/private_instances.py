@@ -1,0 +1,55 @@
+"""The instances of a service that only callers on their own machine receive."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey
+    from rollbook_registry.naming.model.shared_networks import Machine
+
+
+class PrivateInstance(NamedTuple):
+    """``metadata_size`` counts toward the quotas. It excludes overrides, which have their own quota."""
+
+    instance: Instance
+    machine: Machine
+    metadata_size: int
+
+
+class PrivateInstances:
+    """A service's private instances, indexed by key and by machine.
+
+    A key can have several instances, because two laptops can both register ``172.17.0.1:8080``. They are
+    ordered by precedence, with the highest last.
+    """
+
+    def __init__(self) -> None:
+        self.by_key: dict[InstanceKey, list[PrivateInstance]] = {}
+        self._by_address: dict[str, dict[InstanceKey, Instance]] = {}
+
+    def __iter__(self) -> Iterator[PrivateInstance]:
+        return (each for at_key in self.by_key.values() for each in at_key)
+
+    def replace_instances(self, key: InstanceKey, new: list[PrivateInstance]) -> list[PrivateInstance]:
+        """Replace the instances that have a key, and return the previous ones."""
+        old = self.by_key.pop(key, [])
+        for address in {address for each in old for address in each.machine}:
+            del self._by_address[address][key]
+            if not self._by_address[address]:
+                del self._by_address[address]
+        if new:
+            self.by_key[key] = new
+        for each in new:
+            for address in each.machine:
+                self._by_address.setdefault(address, {})[key] = each.instance
+        return old
+
+    def list_on_machine(self, machine: Machine) -> list[Instance]:
+        found: dict[InstanceKey, Instance] = {}
+        for address in machine:
+            found.update(self._by_address.get(address, ()))
+        return list(found.values())
