@@ -205,7 +205,7 @@ def test_a_command_or_an_entry_point_for_nacos_starts_the_server(project, keys):
     project.define(**keys)
     project.up()
     assert project.state()["Health"]["Status"] == "healthy"
-    assert ('remove the "command"' in project.logs()) == ("command" in keys)
+    assert ('remove the "command"' in project.logs()) == ("entrypoint" not in keys)
 
 
 @pytest.mark.thorough

@@ -131,7 +131,8 @@ class FirstAdministrator:
             raise Problem(
                 "conflict",
                 "cannot create an administrator while authentication is off, because any client could do "
-                "so; start the registry with --nacos-auth true",
+                "so; start the registry with --nacos-auth true, or the standalone image with "
+                "NACOS_AUTH_ENABLE=true",
                 field="--nacos-auth",
                 accepted="true",
             )
@@ -151,6 +152,9 @@ class FirstAdministrator:
                 field="--nacos-admin-password-file",
                 accepted="a file that contains the administrator's password (requires a restart)",
             )
+        if not self._has_no_users():
+            # Setup scripts expect this error even if their password would be too short.
+            raise Problem("conflict", "an administrator already exists")
         password = password or self._random(GENERATED_PASSWORD_BYTES).hex()
         password_rules.check_new_password(password)
         await self._create_first_user(FIRST_ADMINISTRATOR, password)

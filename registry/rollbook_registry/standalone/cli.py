@@ -77,6 +77,8 @@ def main(options: tuple[str, ...]) -> None:
 def _drop_nacos_command(command: click.Command, options: tuple[str, ...]) -> tuple[str, ...]:
     """Ignore a leftover command, as the Nacos image does, but reject what could be a misspelled option."""
     remedy = 'remove the "command" and "entrypoint" keys ("args" and "command" in Kubernetes)'
+    if options == ("-m", "standalone"):
+        return ()
     if options and not re.match(r"-h$|--[\w-]+(?:=|$)", options[0]):
         click.echo(f"Warning: Rollbook ignores the container's command and its arguments, so {remedy}.")
         return ()

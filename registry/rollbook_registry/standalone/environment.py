@@ -177,6 +177,8 @@ def find_warnings(nacos: NacosEnvironment, settings: RegistrySettings, password:
     for source, group in itertools.groupby(ignored, lambda each: each.source or "the environment"):
         # The values are omitted, because they can be secrets.
         yield f"These Nacos settings in {source} have no effect: {', '.join(each.name for each in group)}."
+    if not settings.needs_login and any(parse_switch(each.value) for each in nacos.find(*LOGIN_VARIABLES)):
+        yield f"A mounted file asks for logins, but they stay off until you set {PASSWORD_VARIABLE}."
     if not password:
         yield (
             "Logins are off, so anyone who can reach this container can read and change all data. To require "

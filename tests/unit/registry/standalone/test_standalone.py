@@ -503,7 +503,7 @@ def test_each_property_is_honored_or_named(container, source):
 
 def test_a_login_switch_in_a_file_is_named_if_there_is_no_password(container):
     container.mount("conf/application.properties", "nacos.core.auth.enabled=true")
-    assert "no effect: nacos.core.auth.enabled." in container.start()
+    assert f"they stay off until you set {PASSWORD}" in container.start()
 
 
 @pytest.mark.parametrize("path", ["", "/", "/registry/"])

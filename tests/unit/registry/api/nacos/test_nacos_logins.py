@@ -174,7 +174,7 @@ async def test_first_administrator_is_created_once(start):
     assert made == {"username": "nacos", "password": PASSWORD}
     again = await nacos.ok("POST", "/auth/users/admin")
     assert again == {"code": 409} | dict.fromkeys(["message", "data"], "have admin user cannot use it")
-    assert (await Nacos(registry, "v3").ask("POST", "/auth/user/admin")).body == again
+    assert (await Nacos(registry, "v3").ask("POST", "/auth/user/admin", form={"password": "a"})).body == again
     assert await login(registry, "nacos")
 
 
