@@ -91,6 +91,7 @@ nav:
       - guides/dubbo.md
       - guides/nacos-rolling-updates.md
       - guides/nacos-startup.md
+      - guides/laptops.md
       - guides/migrate-from-nacos.md
       - guides/import-from-nacos.md
   - Tools:

@@ -130,6 +130,14 @@ async def _use_nacos_grpc(registry: Any) -> AsyncIterator[dict[str, Operation]]:
     # By default, grpcio estimates the bandwidth with pings. If requests are far apart, as they are on a busy
     # machine, a ping follows almost every response, and the calls that handle it would be counted.
     async with connected(registry.server.grpc_port, options=[("grpc.http2.bdp_probe", 0)]) as client:
+
+        async def register_and_receive_push(port: int) -> None:
+            if port == 1:
+                await client.subscribe()
+            await check(client.register(port))
+            await client.pushed()
+            await check(client.ask("HealthCheckRequest"))  # waits until the acknowledgment is handled
+
         # A connection has at most one instance in each service.
         yield {
             "registration": lambda n: check(client.register(8080, service=f"orders-{n}")),
@@ -139,6 +147,7 @@ async def _use_nacos_grpc(registry: Any) -> AsyncIterator[dict[str, Operation]]:
             "publish": lambda n: check(
                 client.ask("ConfigPublishRequest", dataId="app", group="G", content=f"change: {n}")
             ),
+            "push": register_and_receive_push,
         }
 
 

@@ -143,6 +143,8 @@ registry:
   serviceRoles: false
   # -- Addresses or networks, in CIDR notation, of the proxies in front of the registry, such as an Ingress controller. The registry accepts a forwarded client address only from these proxies, so do not include other pods. See `docs/guides/ingress.md`.
   trustedProxies: []
+  # -- Maps the ID of a Rollbook namespace to a list of its shared networks, in CIDR notation. An instance that a Nacos client registers outside them is private to its machine. See `docs/guides/laptops.md`.
+  sharedNetworks: {}
   oidc:
     # -- Issuer URL of an OpenID Connect provider. Setting it adds single sign-on to the console. See `docs/guides/single-sign-on.md`.
     issuer: ""

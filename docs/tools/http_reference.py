@@ -41,7 +41,8 @@ _SECTIONS: Final = {
     "Gray releases": r".*/gray.*",
     "Users and roles": r"/(users|roles|permissions).*",
     "Diagnostics": (
-        r".*/(events|explain|split-callers|pods|client-problems|drift|rejections|cluster)|/outages.*"
+        r".*/(events|explain|split-callers|pods|private-instances|client-problems|drift|rejections|cluster)"
+        r"|/outages.*"
     ),
     "Other routes": r".*",
 }

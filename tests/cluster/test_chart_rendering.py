@@ -693,6 +693,16 @@ def test_packaged_chart_contains_every_values_file(helm, tmp_path):
         assert {f"rollbook/{file.name}" for file in CHART.glob("values*")} <= set(package.getnames())
 
 
+def test_shared_networks_are_validated_and_passed_to_the_registry_only_if_set(objects, render):
+    for values in ({}, {"registry": {"sharedNetworks": None}}):
+        assert "--shared-networks" not in flags_of(objects(values), "StatefulSet/rollbook-registry")
+    found = objects({"registry": {"sharedNetworks": {"a": ["10.0.0.0/8", "fd00::/8"], "b": ["10.1.0.0/16"]}}})
+    flags = flags_of(found, "StatefulSet/rollbook-registry")
+    assert flags["--shared-networks"] == "a=10.0.0.0/8,a=fd00::/8,b=10.1.0.0/16"
+    for networks in ("10.0.0.0/8", [], ["10.0.0.0/33"]):
+        assert "sharedNetworks" in render({"registry": {"sharedNetworks": {"a": networks}}}).stderr
+
+
 def test_trusted_proxies_are_passed_to_the_registry_only_if_set(objects):
     for values in ({}, {"registry": {"trustedProxies": None}, "preflight": None}):
         assert "--trusted-proxies" not in flags_of(objects(values), "StatefulSet/rollbook-registry")

@@ -112,6 +112,15 @@ spec:
             {{- if .Values.registry.serviceRoles }}
             - --service-roles=true
             {{- end }}
+            {{- $sharedNetworks := list }}
+            {{- range $namespace, $networks := .Values.registry.sharedNetworks }}
+            {{- range $networks }}
+            {{- $sharedNetworks = append $sharedNetworks (printf "%s=%s" $namespace .) }}
+            {{- end }}
+            {{- end }}
+            {{- with $sharedNetworks }}
+            - {{ printf "--shared-networks=%s" (join "," .) | quote }}
+            {{- end }}
             {{- with .Values.registry.trustedProxies }}
             - {{ printf "--trusted-proxies=%s" (join "," .) | quote }}
             {{- end }}

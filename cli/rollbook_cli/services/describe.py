@@ -22,7 +22,12 @@ from rollbook_cli.output.formats import WIDE, format_time, output_option, print_
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.services import resource_type_argument
 from rollbook_cli.services.explain_and_events import format_events, format_override
-from rollbook_cli.services.fetching import fetch_outages, fetch_overrides, get_service_key
+from rollbook_cli.services.fetching import (
+    fetch_outages,
+    fetch_overrides,
+    fetch_private_instances,
+    get_service_key,
+)
 from rollbook_cli.services.missing_service_hints import add_hints, print_hints
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_cli.services.split import describe_split, format_split
@@ -31,6 +36,7 @@ from rollbook_cli.services.timeline import format_suspects
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.failures import POD_PROBLEMS, Failure
 from rollbook_common.api.outages import OutageReport
+from rollbook_common.api.private_instances import MISSING_NETWORK_ADVICE, PrivateInstanceReport
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvents
 from rollbook_common.api.timeline import Suspects
 from rollbook_common.program.tables import format_table, make_visible
@@ -109,6 +115,8 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
         suspects = await api.fetch_json(f"{path}/suspects", Suspects)
         if outage or suspects.failure:
             more["suspects"] = suspects
+    if (private := await fetch_private_instances(api, name)).instances:
+        more["private"] = private
     fields = msgspec.structs.asdict(listed)
     del fields["saved_split"]  # It is shown as the split.
     return fields | more if listed.instances or any(more.values()) else None
@@ -129,6 +137,20 @@ def _format_failing_pods(failure: Failure) -> str:
         lines.append(f"{pod.namespace}/{pod.name} {POD_PROBLEMS.get(pod.problem, pod.problem)} ({details})")
     if failure.failing_pods > len(failure.pods):
         lines.append(f"... and {failure.failing_pods - len(failure.pods)} more")
+    return "\n".join(map(make_visible, lines))
+
+
+def _format_private_instances(report: PrivateInstanceReport) -> str:
+    lines = []
+    for each in report.instances:
+        health = "healthy" if each.instance.healthy else "unhealthy"
+        state = health if each.instance.enabled else "offline"
+        machine = ", ".join(each.private_to) or "an unidentified machine"
+        lines.append(f"{each.instance.key}: {state}, private to {machine}")
+    if report.total > len(report.instances):
+        lines.append(f"... and {report.total - len(report.instances)} more")
+    if report.may_lack_network:
+        lines.append(MISSING_NETWORK_ADVICE)
     return "\n".join(map(make_visible, lines))
 
 
@@ -154,6 +176,7 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
         "Failing pods": failure and _format_failing_pods(failure),
         "Suspected changes": suspects,
         "Instances": instances and format_table(make_instance_rows(instances, WIDE), width=0),
+        "Private instances": "private" in found and _format_private_instances(found["private"]),
         "Not receiving traffic": "\n".join(make_visible(f"{k}: {v}") for k, v in found["reasons"].items()),
         "Traffic split": format_split(found.get("split", [])),
         "Settings": settings and format_yaml(settings).rstrip(),

@@ -19,10 +19,12 @@ from rollbook_cli.connection.namespace_titles import (
     warn_of_unknown_namespace,
 )
 from rollbook_cli.output.formats import TABLE, WIDE, output_option, print_result, select_fields
+from rollbook_cli.services.fetching import fetch_private_instances
 from rollbook_cli.services.instance_selection import find_pod_keys, is_named_instance
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.api.event_wording import get_event_text
+from rollbook_common.api.private_instances import MISSING_NETWORK_ADVICE
 from rollbook_common.api.responses import ExplainedInstance, RecentEvents, ServiceEvent, ServiceEvents
 from rollbook_common.program.tables import format_table, make_visible
 from rollbook_common.settings.declarations import option_type
@@ -44,6 +46,10 @@ async def explain_instances(api: ApiClient, service: str, which: str, output: st
     explains every instance of SERVICE. This command requires a registry (--at).
     """
     instances = (await api.fetch_json(service_url_path(service), ServiceList)).instances
+    private = await fetch_private_instances(api, service)
+    instances += {each.instance.key: each.instance for each in private.instances}.values()
+    if private.may_lack_network:
+        click.echo(MISSING_NETWORK_ADVICE, err=True)
     if not instances:
         await print_hints(api, service)
     of_pod = await find_pod_keys(api, service, which)

@@ -18,6 +18,7 @@ from rollbook_cli.connection.server_choice import SidecarHealth
 from rollbook_cli.subcommand_base import is_option_given
 from rollbook_common.api.memberships import Memberships
 from rollbook_common.api.outages import Outage, OutageReport
+from rollbook_common.api.private_instances import PrivateInstanceReport
 from rollbook_common.api.responses import OverrideListed, Overrides
 
 if TYPE_CHECKING:
@@ -64,6 +65,13 @@ async def fetch_instances_by_service(
     lists = await fetch_lists(api, list(services.values()), {}) or await fetch_lists(api, overrides[:1], {})
     found = {get_service_key(each): {str(i.key): i for i in each.instances} for each in lists}
     return {service: found.get(service, {}) for service in services}, all(each.settled for each in lists)
+
+
+async def fetch_private_instances(api: ApiClient, name: str) -> PrivateInstanceReport:
+    try:
+        return await api.fetch_json(f"{service_url_path(name)}/private-instances", PrivateInstanceReport)
+    except RefusedError:
+        return PrivateInstanceReport()  # sidecars and older registries do not have the route
 
 
 async def fetch_outages(api: ApiClient, namespace: str = "") -> Outages:

@@ -17,6 +17,7 @@ from rollbook.model.identifiers import InstanceKey, format_instance_key, parse_i
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import INSTANCE_NAME
 from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.services.fetching import fetch_private_instances
 from rollbook_cli.services.missing_service_hints import add_hints
 from rollbook_common.api.nacos_clients import InstancePods
 
@@ -75,6 +76,8 @@ def find_current_keys(override: OverrideListed, instances: Iterable[Instance]) -
 
 async def find_present_keys(api: ApiClient, service: str, which: str) -> list[str]:
     found = (await api.fetch_json(service_url_path(service), ServiceList)).instances
+    if which:
+        found += [each.instance for each in (await fetch_private_instances(api, service)).instances]
     try:
         key = format_instance_key(**parse_instance_key(which)._asdict())
     except Problem:

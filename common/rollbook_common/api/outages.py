@@ -40,8 +40,10 @@ class OutageReport(msgspec.Struct, kw_only=True):
     `unregistered` lists up to 100 names that have subscribers but no known registration. These are not
     outages, because some frameworks routinely subscribe to names that do not exist. `settled` is false
     during the initial sync after a restart, when missing instances do not count as an outage yet.
+    `only_private` lists the services that have subscribers but only private instances, if there are any.
     """
 
     outages: list[Outage] = []
     unregistered: list[SubscribedService] = []
     settled: bool = True
+    only_private: list[SubscribedService] | msgspec.UnsetType = msgspec.UNSET

@@ -56,6 +56,8 @@ LOSS_REASONS: Final = {
     EventReason.HIDDEN: "replica_lost",
 }
 
+_OVERRIDE_REASONS: Final = {EventReason.OVERRIDDEN, EventReason.OVERRIDE_LIFTED}
+
 _EXPLANATIONS: Final = {
     "expired": gettext_noop("its last instance stopped sending heartbeats"),
     "disconnected": gettext_noop("its last instance disconnected without deregistering"),
@@ -128,8 +130,15 @@ class OutageTracker:
     """
 
     def __init__(
-        self, services: ServiceIndex, history: EventHistory, *, retention: float, wall: Callable[[], float]
+        self,
+        services: ServiceIndex,
+        history: EventHistory,
+        *,
+        retention: float,
+        wall: Callable[[], float],
+        laptop_namespaces: Collection[str] = (),
     ) -> None:
+        self._laptop_namespaces = laptop_namespaces
         self._services = services
         self._history = history
         self._retention = retention
@@ -169,10 +178,23 @@ class OutageTracker:
         self, can_read: ServiceFilter = any_service, namespace: str = ""
     ) -> list[SubscribedService]:
         """Return the service names that have subscribers but no known registration, past or present."""
+        return self._list_subscribed(
+            lambda key: not (self.is_known(key) or self.may_lack_network(key)) and can_read(key), namespace
+        )
+
+    def list_only_private(self, can_read: ServiceFilter, namespace: str) -> list[SubscribedService]:
+        return self._list_subscribed(lambda key: self.may_lack_network(key) and can_read(key), namespace)
+
+    def may_lack_network(self, key: ServiceKey) -> bool:
+        """Return whether a service has subscribers on any replica, but only private instances."""
+        service = self._services.get(key)
+        return bool(service and service.private and not service.instances and key in self._subscribers)
+
+    def _list_subscribed(self, matches: ServiceFilter, namespace: str) -> list[SubscribedService]:
         return [
             SubscribedService(namespace=key.namespace, group=key.group, service=key.name, subscribers=count)
             for key, count in sorted(self._subscribers.items())
-            if namespace in {"", key.namespace} and not self.is_known(key) and can_read(key)
+            if namespace in {"", key.namespace} and matches(key)
         ][:MAX_UNREGISTERED]
 
     def is_dismissed(self, key: ServiceKey) -> bool:
@@ -180,8 +202,12 @@ class OutageTracker:
 
     def is_known(self, key: ServiceKey) -> bool:
         service = self._services.get(key)
-        is_shared = service is not None and not service.is_private_only
-        return key in self._records or is_shared or key in self._history
+        if key in self._records or (service is not None and not service.is_private_only):
+            return True
+        if key.namespace not in self._laptop_namespaces:
+            return key in self._history
+        # An override can outlive a private instance, so it does not prove that the service was ever shared.
+        return any(e.key and e.reason not in _OVERRIDE_REASONS for e in self._history.service_events(key))
 
     def list_substitutes(self, key: ServiceKey) -> list[ServiceKey]:
         """Return the services to report instead of this one, for a Dubbo consumer that subscribes to both."""

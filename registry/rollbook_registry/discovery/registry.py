@@ -157,7 +157,11 @@ class Registry:
         self.history = EventHistory(settings.max_events)
         self.health_history = HealthHistory(self.catalog.services, clock)
         self.outages = OutageTracker(
-            self.catalog.services, self.history, retention=settings.outage_retention, wall=wall
+            self.catalog.services,
+            self.history,
+            retention=settings.outage_retention,
+            wall=wall,
+            laptop_namespaces=self.catalog.shared_networks.by_namespace,
         )
         self.subscriptions = Subscriptions(
             boot=self.boot,

@@ -250,4 +250,6 @@ def _find_services(lookup: ClientServices, listener: ConfigListener, *data_ids: 
     for ip in dict.fromkeys(filter(None, (process.ip or client.ip, listener.peer_ip))):
         if found := lookup.find_services(ClientOrigin(ip, pod, process.lease), names, if_unsure=True):
             return found
+        if lookup.has_private_instances(ip):
+            break  # A laptop's source address can be that of a node or a proxy with unrelated services.
     return set()

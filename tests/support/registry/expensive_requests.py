@@ -176,7 +176,7 @@ http("GET /timeline", query={"limit": 200}, quick=True)
 http("GET /services", query={"size": 500, "page": 50})
 http(
     [
-        "GET /services/{service}{,/events,/split-callers,/pods,/suspects}",
+        "GET /services/{service}{,/events,/split-callers,/pods,/private-instances,/suspects}",
         "GET /services/{service}/instances/{key}/explain",
     ]
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook_common.api.private_instances import MISSING_NETWORK_ADVICE, PrivateInstanceReport
 from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.console.text.translation import gettext, ngettext
 from rollbook_registry.console.views.event_texts import describe_event, group_events
@@ -15,6 +16,7 @@ from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.console.views.subscribers import combine_reports
 from rollbook_registry.console.views.traffic_shares import compute_request_shares
+from rollbook_registry.discovery.private_reports import describe_private_instances
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.merge import group_key
 from rollbook_registry.naming.model.overrides import instance_ref
@@ -105,6 +107,8 @@ class ServiceView(NamedTuple):
     protect_threshold: float | None
     elsewhere: list[ServiceKey]
     counts: list[tuple[int, int]]
+    private: PrivateInstanceReport
+    network_advice: str
     topology: Topology | None = None
     suspects: Suspects | None = None
     incident: Incident | None = None
@@ -159,6 +163,9 @@ def build_service_view(
         known=service is not None or bool(events),
         protected=any(not i.healthy and i.key in shares.of for i in instances),
     )
+    private = describe_private_instances(registry, key)
+    if private.instances and not instances:
+        verdict, tone = gettext("This service has no shared instances."), "warn"
     if outage := registry.outages.find_outage(key):
         verdict, tone = (
             gettext("This service is down: %(reason)s.", reason=gettext(outage.because)),
@@ -172,6 +179,8 @@ def build_service_view(
         suspects=suspects,
         incident=group_incidents([key], {key: suspects}, MAX_SUSPECTS)[0] if suspects else None,
         outage=outage,
+        private=private,
+        network_advice=gettext(MISSING_NETWORK_ADVICE) if private.may_lack_network else "",
         verdict=ngettext(
             "%(verdict)s %(offline)s is offline.",
             "%(verdict)s %(offline)s are offline.",

@@ -70,6 +70,7 @@ class ServiceRow(NamedTuple):
     protected: bool = False
     offline: int = 0
     is_down: bool = False
+    private: int = 0
 
 
 class PageNumbers(NamedTuple):
@@ -105,7 +106,13 @@ def make_service_row(
     healthy, threshold = service.healthy, records.subscriber_settings(service.key).protect_threshold
     protected = healthy < len(service.instances) and is_protected(service.instances.values(), threshold)
     return ServiceRow(
-        service.key, len(service.instances), healthy, protected, service.offline, service.key in down
+        service.key,
+        len(service.instances),
+        healthy,
+        protected,
+        service.offline,
+        service.key in down,
+        service.private.count if service.private else 0,
     )
 
 

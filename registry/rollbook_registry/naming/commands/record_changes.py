@@ -85,7 +85,9 @@ class RecordCommands:
         previous = self._durable_records.set_override(ref, override)
         if previous != override:
             reason = EventReason.OVERRIDE_LIFTED if override is None else EventReason.OVERRIDDEN
-            self._events.append(EntryEvent(ref.service_key, ref, PERSISTENT_LEASE_ID, reason))
+            group = self._groups.get(ref) if ref in self._groups.private_endpoints else None
+            if group is None or not all(map(self._groups.is_private, group.entries)):
+                self._events.append(EntryEvent(ref.service_key, ref, PERSISTENT_LEASE_ID, reason))
             self._groups.schedule_merge(ref)
             for each in (previous, override):
                 counterparts = list_counterpart_groups(self._groups, ref, each)

@@ -28,6 +28,7 @@ class PrivateInstances:
     """
 
     def __init__(self) -> None:
+        self.count = 0
         self.by_key: dict[InstanceKey, list[PrivateInstance]] = {}
         self._by_address: dict[str, dict[InstanceKey, Instance]] = {}
 
@@ -37,6 +38,7 @@ class PrivateInstances:
     def replace_instances(self, key: InstanceKey, new: list[PrivateInstance]) -> list[PrivateInstance]:
         """Replace the instances that have a key, and return the previous ones."""
         old = self.by_key.pop(key, [])
+        self.count += len(new) - len(old)
         for address in {address for each in old for address in each.machine}:
             del self._by_address[address][key]
             if not self._by_address[address]:

@@ -75,6 +75,9 @@ class ClientServices:
             everything if is_unambiguous or (if_unsure and len(everything) <= MAX_SERVICES) else set()
         )
 
+    def has_private_instances(self, ip: str) -> bool:
+        return ip in self._catalog.services.private_addresses
+
     def _find_applications(self, ip: str) -> dict[str, set[ServiceKey]]:
         """Map the name of each service at or from an address to the services of its port.
 

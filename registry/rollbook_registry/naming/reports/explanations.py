@@ -80,6 +80,8 @@ def explain_with_reasons(
     else:
         state = "healthy" if listed.healthy else "unhealthy"
         reasons = _list_reasons_for_state(ref, listed, decisions, overridden_by, pod_reason)
+        if group is not None and not group.listed:
+            reasons.append(_describe_privacy(catalog, ref))
     response = InstanceExplanation(
         instance=listed,
         because=f"it is {state}: {'; '.join(map(str, reasons))}",
@@ -92,6 +94,15 @@ def explain_with_reasons(
         ),
     )
     return Explanation(response, reasons, [_describe_decision(d) for d in listed_first])
+
+
+def _describe_privacy(catalog: Catalog, ref: EntryRef) -> Phrase:
+    private = catalog.services.find_private(ref.service_key, ref.key)
+    addresses = ", ".join(dict.fromkeys(ip for each in private for ip in each.machine))
+    return Phrase(
+        "it is private to %(machine)s, because it is outside the shared networks",
+        machine=addresses or Phrase("an unidentified machine"),
+    )
 
 
 def explain_instance(
@@ -109,6 +120,8 @@ def find_listed_instance(catalog: Catalog, ref: EntryRef) -> Instance | None:
     """Return the instance with this key, falling back to the same endpoint in another instance cluster."""
     group = catalog.groups.get(group_key(ref))
     instances = group.listed_at(ref) if group is not None else []
+    if not instances and (private := catalog.services.find_private(ref.service_key, ref.key)):
+        return private[-1].instance
     return next((i for i in instances if i.key == ref.key), instances[0] if instances else None)
 
 

@@ -112,7 +112,8 @@ class EntryGroups:
         """Return whether an entry is private. A pod's entry never is, even if the pod is reported later."""
         return lease_entry.private_to is not None and lease_entry.ref.ip not in self.nacos_pods.by_address
 
-    def _set_private_aside(self, ref: EntryRef, entries: tuple[LeaseEntry, ...]) -> tuple[LeaseEntry, ...]:
+    def _set_private_aside(self, ref: GroupKey, entries: tuple[LeaseEntry, ...]) -> tuple[LeaseEntry, ...]:
+        assert not isinstance(ref, str)  # noqa: S101  # the entries of Nacos clients have no owner
         self.private_changes[ref] = [e for e in entries if self.is_private(e)]
         if all(e.private_to is None for e in entries):
             self.private_endpoints.remove(ref)
@@ -256,10 +257,10 @@ class EntryGroups:
             group = self.get(key)
             if group is None:
                 continue
-            shared = group.entries
-            if self.private_endpoints and key in self.private_endpoints and not isinstance(key, str):
-                shared = self._set_private_aside(key, shared)
-            merged = merge_entries(shared)
+            has_private = self.private_endpoints and key in self.private_endpoints
+            merged = merge_entries(
+                self._set_private_aside(key, group.entries) if has_private else group.entries
+            )
             before, after = group.listed, adjust(key, merged.listed)
             if isinstance(key, str):
                 if merged.silent:

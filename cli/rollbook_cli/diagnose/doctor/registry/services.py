@@ -12,6 +12,7 @@ from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.diagnose.doctor.findings import MAX_LISTED, Finding, describe_silent_replicas
 from rollbook_common.api.failures import POD_PROBLEMS, Failure, FailureReport
 from rollbook_common.api.outages import OutageReport
+from rollbook_common.api.private_instances import MISSING_NETWORK_ADVICE
 from rollbook_common.api.timeline import Suspects
 
 if TYPE_CHECKING:
@@ -42,6 +43,8 @@ async def check_outages(api: ApiClient) -> AsyncIterator[Finding]:
     if not report.outages and not failing.failures:
         detail = "no outages so far, but the initial sync is still in progress"
         yield Finding("ok", "services", "no service is down" if report.settled else detail)
+    for each in (report.only_private or [])[:MAX_LISTED]:
+        yield Finding("warning", f"service {each.key}", "has no shared instances", MISSING_NETWORK_ADVICE)
     if report.unregistered:
         names = ", ".join(str(service.key) for service in report.unregistered[:MAX_LISTED])
         advice = "If clients need these services, check that they are running and that the names match."

@@ -12,6 +12,7 @@ import msgspec
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.nacos_clients import InstancePods, NacosClientReport
+from rollbook_common.api.private_instances import PrivateInstanceReport
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_common.api.responses import (
     DriftReport,
@@ -31,6 +32,7 @@ from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.api.http.serving.service_access import find_service_filter
 from rollbook_registry.api.rejected_clients import merge_rejections
 from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.discovery.private_reports import describe_private_instances
 from rollbook_registry.naming.reports.drift import find_drifting_pods
 from rollbook_registry.naming.reports.dubbo_splits import check_dubbo_split
 from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE
@@ -151,6 +153,13 @@ class DiagnosticsApi:
                 handler=self.list_instance_pods,
                 parameters=parameters.SERVICE_PARAMETERS,
                 responses=(ResponseSpec(200, "The names of the pods.", type=InstancePods),),
+            ),
+            Route(
+                "GET",
+                "/services/{service}/private-instances",
+                handler=self.list_private_instances,
+                parameters=parameters.SERVICE_PARAMETERS,
+                responses=(ResponseSpec(200, "The private instances.", type=PrivateInstanceReport),),
             ),
             Route(
                 "GET",
@@ -290,6 +299,11 @@ class DiagnosticsApi:
             if pod is not None and instance.ephemeral and not instance.owner:
                 pods[instance.key] = pod.report.entry.instance_id
         return make_json_response(InstancePods(pods=pods))
+
+    async def list_private_instances(self, _: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the instances that Nacos clients have registered outside the namespace's shared networks."""
+        key = parameters.build_service_key(values)
+        return make_json_response(describe_private_instances(self._registry, key))
 
     async def report_drift(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List pods whose state in the registry disagrees with Kubernetes.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import msgspec
 import structlog
 from aiohttp import web
 
@@ -61,6 +62,7 @@ class OutagesApi:
             OutageReport(
                 outages=outages.list_outages(can_read, namespace),
                 unregistered=outages.list_unregistered(can_read, namespace),
+                only_private=outages.list_only_private(can_read, namespace) or msgspec.UNSET,
                 settled=self._registry.subscriptions.initial_sync_complete,
             )
         )

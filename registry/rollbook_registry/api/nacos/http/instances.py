@@ -673,7 +673,7 @@ class InstanceHandlers:
     def _instances_at_endpoint(self, ref: EntryRef) -> list[Instance]:
         service = self._registry.catalog.get_service(ref.service_key)
         instances = service.instances.values() if service is not None else ()
-        return [i for i in instances if i.port == ref.port and i.ip == ref.ip]
+        return [i for i in instances if i.port == ref.port and i.ip == ref.ip] or self._list_private_at(ref)
 
     def _may_change(self, request: RequestContext, ref: EntryRef) -> bool:
         if request.pod is not None and request.pod.is_restricted:

@@ -104,6 +104,22 @@ async def test_client_with_udp_port_gets_pushes(start, listen, form):
     await until(lambda: client.ports == set())
 
 
+async def test_only_a_laptop_is_pushed_its_private_instance(start, listen):
+    registry = await start(shared_networks=("public=10.0.0.0/8",))
+    nacos, own, others = Nacos(registry), await listen(), [await listen() for _ in range(3)]
+    laptop = {"serviceName": "orders", "ip": "192.0.2.1", "port": 2}
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, port=1)
+    await subscribe(registry, own, clusters="DEFAULT")
+    for client, ip in zip(others, ["192.0.2.2", "10.0.0.9", "127.0.1.1"], strict=True):
+        await subscribe(registry, client, clientIP=ip)
+    await nacos.ok("POST", "/ns/instance", **laptop)
+    await until(lambda: own.ports == {2} and all(client.raw for client in others))
+    assert [client.ports for client in others] == [{1}] * 3
+    assert json.loads(own.pushes[-1]["data"])["clusters"] == "DEFAULT"
+    await nacos.ok("DELETE", "/ns/instance", **laptop)
+    await until(lambda: own.ports == {1})
+
+
 async def test_changing_only_the_traffic_split_causes_a_push(registry, listen):
     def pushed_weights():
         return client.raw and [host["weight"] for host in json.loads(client.pushes[-1]["data"])["hosts"]]

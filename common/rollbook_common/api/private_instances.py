@@ -1,0 +1,33 @@
+"""The response of ``GET /services/{service}/private-instances``."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from rollbook.model import Instance
+from rollbook.phrases import gettext_noop
+
+MISSING_NETWORK_ADVICE: Final = gettext_noop(
+    "This service has callers, but only private instances. If other machines should call them, a network may "
+    "be missing from --shared-networks (registry.sharedNetworks in the chart)."
+)
+
+
+class PrivateListing(msgspec.Struct, frozen=True, kw_only=True):
+    """An instance that is sent only to the Nacos clients at one of the addresses in `private_to`."""
+
+    instance: Instance
+    private_to: tuple[str, ...]
+
+
+class PrivateInstanceReport(msgspec.Struct, frozen=True, kw_only=True):
+    """Up to 200 of a service's private instances, out of `total`.
+
+    `may_lack_network` is true if the service has subscribers, but only private instances.
+    """
+
+    instances: list[PrivateListing] = []
+    total: int = 0
+    may_lack_network: bool = False

@@ -1,0 +1,243 @@
+"""Instances outside a namespace's shared networks reach only the callers on their own machine."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+from tests.support.nacos.grpc_client import connected, ports
+from tests.support.nacos.http_client import Nacos
+from tests.support.registry.catalog import ORDERS, an_entry
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import ignore_stalls, starter
+from tests.support.timeouts import until
+
+from rollbook.errors import Problem
+from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod_report
+from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.naming.model.shared_networks import SharedNetworks
+
+pytestmark = pytest.mark.slow
+
+NETWORKS = ("public=10.0.0.0/8", "public=fd00::/16")
+SETTINGS = {"shared_networks": NETWORKS, "nacos_grpc": True, "grpc_port": 0, "expiry_tick": 0.01}
+WIFI, VPN, OTHER, NAT, DOCKER = "192.168.1.5", "192.0.2.5", "192.0.2.6", "198.51.100.1", "172.17.0.1"
+LAPTOP = {"serviceName": "orders", "ip": WIFI, "port": 2}
+SHARED = {"serviceName": "orders", "ip": "10.0.0.1", "port": 1}
+
+
+@pytest.fixture
+async def registry(start):
+    registry = await start(**SETTINGS)
+    ignore_stalls(registry)
+    await Nacos(registry).ok("POST", "/ns/instance", **SHARED)
+    return registry
+
+
+@pytest.fixture
+async def join():
+    async with contextlib.AsyncExitStack() as stack:
+        yield lambda registry, ip, **fields: stack.enter_async_context(
+            connected(registry.server.grpc_port, client_ip=ip, **fields)
+        )
+
+
+async def look_up(registry, ip, **query):
+    return ports(
+        await Nacos(registry).ok("GET", "/ns/instance/list", serviceName="orders", clientIP=ip, **query)
+    )
+
+
+async def query(client):
+    return ports((await client.about("ServiceQueryRequest"))[1]["serviceInfo"])
+
+
+@pytest.mark.parametrize(
+    ("fields", "reported", "registrant", "expected"),
+    [
+        ({"ip": "10.1.1.1"}, VPN, NAT, None),
+        ({"ip": "::ffff:10.1.1.1"}, VPN, NAT, None),
+        ({"ip": "fd00::1"}, VPN, NAT, None),
+        ({"ip": "fd01::1"}, "[fd01:0:0:0:0:0:0:1%en0]", NAT, ("fd01::1",)),
+        ({"ip": WIFI}, VPN, NAT, (WIFI, VPN)),
+        ({"ip": WIFI}, "", NAT, (WIFI,)),
+        ({"ip": WIFI}, "127.0.1.1", f"ann {VPN}", (WIFI, VPN)),
+        ({"ip": WIFI}, DOCKER, "10.0.0.9", (WIFI,)),
+        ({"ip": DOCKER}, "nonsense", "127.0.0.1", ()),
+        ({"ip": "orders-0.orders"}, "10.1.1.1", NAT, None),
+        ({"ip": "laptop.local"}, VPN, NAT, (VPN,)),
+        ({"ip": WIFI}, VPN, f"pod:uid {WIFI}", None),
+        ({"ip": WIFI, "metadata": {ORIGIN_KEY: "nacos"}}, VPN, NAT, None),
+        ({"ip": WIFI, "namespace": "other"}, VPN, NAT, None),
+    ],
+)
+def test_the_machine_of_a_registration(fields, reported, registrant, expected):
+    assert SharedNetworks(NETWORKS).find_private_machine(an_entry(**fields), registrant, reported) == expected
+
+
+@pytest.mark.parametrize("item", ["10.0.0.0/8", "test=", "=10.0.0.0/8", "a b=::/0", "test=10.0.0.1/8"])
+def test_an_invalid_setting_is_rejected(item):
+    with pytest.raises(Problem, match=r"--shared-networks.*NAMESPACE=CIDR"):
+        RegistrySettings(shared_networks=(item,))
+
+
+@pytest.mark.parametrize("large_above", [0, 1000])
+async def test_only_the_same_machine_receives_a_private_instance(registry, join, monkeypatch, large_above):
+    monkeypatch.setattr("rollbook_registry.naming.model.services.LARGE_SERVICE_INSTANCES", large_above)
+    provider = await join(registry, VPN)
+    callers = [await join(registry, ip) for ip in (VPN, OTHER, WIFI, "10.0.0.2", "")]
+    callers.append(await join(registry, VPN, clientVersion=BRIDGE_USER_AGENT))
+    for caller in callers:
+        await caller.subscribe()
+    await provider.register(2, ip=WIFI)
+    pushes = [await caller.pushed() for caller in callers]
+    assert list(map(ports, pushes)) == [await query(c) for c in callers] == [[2], [1], [2], [1], [1], [1]]
+    assert [await look_up(registry, ip) for ip in (VPN, OTHER, "")] == [[2], [1], [1]]
+    assert WIFI not in await registry.text("/services/orders") + await registry.text(
+        "/services/orders/events"
+    )
+    await provider.close()
+    restored = await callers[0].pushed()
+    assert ports(restored) == [1]
+    assert restored["lastRefTime"] > pushes[0]["lastRefTime"]
+    assert not registry.catalog.groups.private_endpoints
+    assert not registry.catalog.services.private_addresses
+
+
+@pytest.mark.parametrize(
+    ("port", "fields"), [(2, {"healthy": False}), (2, {"enabled": False}), (2, {"weight": 0}), (0, {})]
+)
+async def test_a_private_instance_that_cannot_serve_leaves_the_shared_list(registry, join, port, fields):
+    laptop = await join(registry, VPN)
+    await laptop.register(port, ip=WIFI, **fields)
+    assert registry.catalog.services.private_count == 1
+    assert await query(laptop) == [1]
+
+
+async def test_two_laptops_can_register_the_same_docker_address(registry, join):
+    first, second, third = [await join(registry, ip) for ip in (VPN, OTHER, DOCKER)]
+    await first.register(2, ip=DOCKER)
+    await second.register(2, ip=DOCKER)
+    assert [await query(each) for each in (first, second, third)] == [[2], [2], [1]]
+    await first.deregister()
+    assert [await query(each) for each in (first, second)] == [[1], [2]]
+
+
+async def test_a_caller_is_also_recognized_by_the_address_that_it_registers(registry, join):
+    provider, gateway = await join(registry, DOCKER), await join(registry, DOCKER)
+    await provider.register(2, ip=WIFI)
+    await gateway.subscribe()
+    await gateway.register(3, service="gateway", ip=WIFI)
+    assert ports(await gateway.pushed()) == [2]
+    assert not registry.core.subscriptions.list_dependencies(ORDERS._replace(name="gateway"))
+
+
+async def test_an_http_client_renews_updates_and_removes_its_private_instance(registry):
+    nacos = Nacos(registry)
+    await nacos.ok("POST", "/ns/instance", **LAPTOP, clusterName="home")
+    assert (await nacos.ok("PUT", "/ns/instance/beat", **LAPTOP))["code"] == 10200
+    assert await look_up(registry, WIFI, clusters="DEFAULT") == [1]
+    assert ports(
+        await Nacos(registry, "v2").ok("GET", "/ns/instance/list", serviceName="orders", ip=WIFI)
+    ) == [2]
+    for enabled, expected in [("false", [1]), ("true", [2])]:
+        await nacos.ok("PUT", "/ns/instance", **LAPTOP, enabled=enabled)
+        assert await look_up(registry, WIFI) == expected
+    await nacos.ok("DELETE", "/ns/instance", **LAPTOP)
+    assert await look_up(registry, WIFI) == [1]
+
+
+async def test_native_persistent_and_pod_instances_are_shared(registry):
+    await registry.request("POST", "/services/orders/instances", json={"ip": OTHER, "port": 3})
+    await Nacos(registry).ok(
+        "POST",
+        "/ns/instance",
+        serviceName="db",
+        ip="127.0.0.1",
+        port=registry.server.http_port,
+        ephemeral="false",
+    )
+    await Nacos(registry).ok("POST", "/ns/instance", **LAPTOP)
+    assert await look_up(registry, "") == [1, 3]
+    operator = await registry.client(kind="operator", epoch=1)
+    operator.put(make_pod_report("uid", WIFI, ReportedState.READY))
+    await until(lambda: not registry.catalog.services.private_count)
+    assert await look_up(registry, "") == [1, 2, 3]
+
+
+async def test_private_instances_count_toward_quotas(start, join):
+    registry = await start(**SETTINGS, max_instances=1)
+    laptop = await join(registry, VPN)
+    await laptop.register(2, ip=WIFI, metadata={"a": "b"})
+    assert registry.catalog.services.totals.metadata > 0
+    assert "quota exceeded" in (await laptop.register(3, service="stock", ip=WIFI))[1]["message"]
+    await laptop.deregister()
+    assert registry.catalog.services.totals.metadata == 0
+    assert (await laptop.register(3, service="stock", ip=WIFI))[1]["resultCode"] == 200
+
+
+async def test_a_sleeping_laptop_causes_no_outage_or_self_preservation(start):
+    registry = await start(**SETTINGS, self_preservation_floor=0, self_preservation_share=0.0)
+    core, catalog = registry.core, registry.catalog
+    await Nacos(registry).ok("POST", "/ns/instance", **LAPTOP)
+    core.apply(lambda c, now: c.clean_up(now + 3600))
+    assert await look_up(registry, WIFI) == [2]
+    core.apply(lambda _, now: list(core.expiry.expiry_steps(now + 100)))
+    assert not catalog.services.private_count
+    await Nacos(registry).ok("PUT", "/ns/instance", **LAPTOP, enabled="false")
+    for _ in ("before the service is removed", "afterward"):
+        core.outages.update_subscribers({ORDERS: 1}, replicas=(), settled=True)
+        assert not core.outages.list_outages()
+        core.apply(lambda c, now: c.clean_up(now + 3600))
+    assert catalog.get_service(ORDERS) is None
+
+
+async def test_a_private_instance_does_not_hide_an_outage(registry):
+    await Nacos(registry).ok("POST", "/ns/instance", **LAPTOP)
+    await Nacos(registry).ok("DELETE", "/ns/instance", **SHARED)
+    registry.core.outages.update_subscribers({ORDERS: 1}, replicas=(), settled=True)
+    assert registry.core.outages.find_outage(ORDERS).instances == ["10.0.0.1:1:DEFAULT"]
+
+
+async def test_a_laptop_is_neither_part_of_a_service_nor_evidence_for_a_rollout(registry, join):
+    await registry.exchange("PUT", "/configs/orders.yaml", data=b"a: 1")
+    await (await join(registry, VPN)).register(2, ip=WIFI)
+    watched = [{"dataId": "orders.yaml", "group": "DEFAULT_GROUP", "tenant": "", "md5": ""}]
+    await (await join(registry, VPN)).ask(
+        "ConfigBatchListenRequest", listen=True, configListenContexts=watched
+    )
+    (client,) = (await registry.request("GET", "/configs/orders.yaml/clients"))[1]["clients"]
+    assert (client["services"], client["health"], client["evidence"]) == ([], "", "connection")
+
+
+async def test_privacy_survives_a_restart_and_heartbeats_apply_a_new_setting(tmp_path):
+    async with starter(tmp_path) as start:
+        await Nacos(await start(**SETTINGS)).ok("POST", "/ns/instance", **LAPTOP)
+    for networks, before, after in [(NETWORKS, [], []), ((), [], [2]), (NETWORKS, [2], [])]:
+        async with starter(tmp_path) as start:
+            registry = await start(shared_networks=networks)
+            assert await look_up(registry, OTHER) == before
+            await Nacos(registry).ok("PUT", "/ns/instance/beat", **LAPTOP)
+            assert (await look_up(registry, OTHER), await look_up(registry, WIFI)) == (after, [2])
+
+
+async def test_replicas_agree_even_if_one_restarts_without_the_setting(tmp_path, join):
+    async with replicas(tmp_path, **SETTINGS) as group:
+        first, second, third = await group.ready()
+        await Nacos(first).ok("POST", "/ns/instance", **SHARED)
+        await until(lambda: second.ports() == [1])
+        provider, gateway = await join(first, VPN), await join(second, VPN)
+        await gateway.subscribe()
+        await provider.register(2, ip=WIFI)
+        assert ports(await gateway.pushed()) == [2]
+        await third.stop()
+        (third,) = await group.ready(2, shared_networks=())
+        await until(lambda: third.catalog.services.private_count == 1)
+        await group.wait_for_convergence()
+        assert await look_up(third, OTHER) == [1]
+        await provider.deregister()
+        assert ports(await gateway.pushed()) == [1]
+        await provider.close()
+        await gateway.close()
