@@ -27,11 +27,15 @@ def list_candidates(found: ConfigClients) -> list[ListeningClient]:
     """Return the clients that a rollout can select, starting with those that provide the best evidence.
 
     The clients of a tag release are left out, because they will not receive the promoted content.
+    Laptops are left out too, because stopping an IDE would fail the rollout.
     """
     candidates = [
         client
         for client in found.clients
-        if get_target(client) and client.health != TERMINATING and not client.gray.startswith(TAG_PREFIX)
+        if get_target(client)
+        and client.health != TERMINATING
+        and not client.gray.startswith(TAG_PREFIX)
+        and not client.is_private
     ]
     return sorted(candidates, key=_rank_candidate)
 

@@ -151,7 +151,9 @@ OPTION_GROUPS: Final = (
     ),
     OptionGroup("Notifications", advanced="--notify-*"),
     OptionGroup(
-        "Nacos compatibility", common="--nacos", advanced="--nacos-* --max-nacos-* --udp-* --max-udp-*"
+        "Nacos compatibility",
+        common="--nacos",
+        advanced="--nacos-* --max-nacos-* --udp-* --max-udp-* --shared-networks",
     ),
     OptionGroup(
         "Catalog limits",

@@ -189,7 +189,8 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     release. `check_time` is the number of seconds that a sidecar needs to detect a failure, and `silent_for`
     is the number of seconds since a session's last message. `hides_parse_errors` is true for an SDK that may
     be too old to report content that it cannot parse. `services` names the services to which the client
-    seems to belong, if you can read them. Older registries omit the fields from `health` on.
+    seems to belong, if you can read them. `is_private` is true if the client's machine has only private
+    instances. Older registries omit the fields from `health` on.
     """
 
     name: str
@@ -214,6 +215,7 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     silent_for: float = 0.0
     services: list[str] = []
     hides_parse_errors: bool = False
+    is_private: bool = False
 
 
 class VersionClients(msgspec.Struct, kw_only=True):

@@ -39,8 +39,8 @@ def identify_machine(*reported: str, source: str = "") -> Machine:
     """Return the reported addresses that can identify a machine or, if there are none, the source address."""
     addresses = [
         str(address)
-        for address in filter(None, map(_parse_address, reported))
-        if not (address.is_loopback or address.is_unspecified or address in _DOCKER_BRIDGES)
+        for address in [_parse_address(text) for text in reported]
+        if address and not (address.is_loopback or address.is_unspecified or address in _DOCKER_BRIDGES)
     ]
     return identify_machine(source) if source and not addresses else tuple(addresses)
 

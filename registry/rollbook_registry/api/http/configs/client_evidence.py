@@ -51,6 +51,7 @@ async def add_evidence(
     for (client, state), origin, health in zip(clients, origins, instances, strict=True):
         _add_instances(client, health, now, is_checked=state.checks)
         _add_pod(client, origin.pod, pods)
+        client.is_private = not client.health and origin.ip in registry.catalog.services.private_addresses
         # A pod is considered new if its sidecar started after the gray release began. That test is
         # unreliable once any container has restarted, because the sidecar may have restarted while the
         # application kept running.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
+import msgspec
 import pytest
 from tests.support.nacos.grpc_client import connected, ports
 from tests.support.nacos.http_client import Nacos
@@ -13,9 +14,11 @@ from tests.support.registry.servers import ignore_stalls, starter
 from tests.support.timeouts import until
 
 from rollbook.errors import Problem
+from rollbook.model.config_responses import ConfigClients
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod_report
 from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
+from rollbook_common.rollouts.selection import list_candidates
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.naming.model.shared_networks import SharedNetworks
 
@@ -208,8 +211,9 @@ async def test_a_laptop_is_neither_part_of_a_service_nor_evidence_for_a_rollout(
     await (await join(registry, VPN)).ask(
         "ConfigBatchListenRequest", listen=True, configListenContexts=watched
     )
-    (client,) = (await registry.request("GET", "/configs/orders.yaml/clients"))[1]["clients"]
-    assert (client["services"], client["health"], client["evidence"]) == ([], "", "connection")
+    found = msgspec.json.decode(await registry.text("/configs/orders.yaml/clients"), type=ConfigClients)
+    assert [(client.services, client.health) for client in found.clients] == [([], "")]
+    assert not list_candidates(found)
 
 
 async def test_privacy_survives_a_restart_and_heartbeats_apply_a_new_setting(tmp_path):
