@@ -172,7 +172,6 @@ def _is_ignored(found: Property, settings: RegistrySettings) -> bool:  # noqa: P
 
 def find_warnings(nacos: NacosEnvironment, settings: RegistrySettings, password: str) -> Iterator[str]:
     """Yield warnings about insecure settings and about the properties and data that Rollbook ignores."""
-    environment, home = nacos.variables, nacos.home
     ignored = [each for each in nacos.properties if _is_ignored(each, settings)]
     for source, group in itertools.groupby(ignored, lambda each: each.source or "the environment"):
         # The values are omitted, because they can be secrets.
@@ -185,10 +184,15 @@ def find_warnings(nacos: NacosEnvironment, settings: RegistrySettings, password:
             f"logins, set NACOS_AUTH_ENABLE=true and set {PASSWORD_VARIABLE} to a password."
         )
         for name in ("NACOS_AUTH_ADMIN_ENABLE", "NACOS_AUTH_CONSOLE_ENABLE"):
-            if parse_switch(environment.get(name, "")):
+            if parse_switch(nacos.variables.get(name, "")):
                 yield f"{name} has no effect, because logins are either required for everything or off."
     elif len(password) < password_rules.MIN_PASSWORD_LENGTH:
         yield "The administrator's password is short, so use it only for development and tests."
+    yield from _find_ignored_data(nacos)
+
+
+def _find_ignored_data(nacos: NacosEnvironment) -> Iterator[str]:
+    environment, home = nacos.variables, nacos.home
     remedy = f"mount a SQL dump or an export zip at {home}/import"
     if names := sorted(
         name for name, text in environment.items() if text and _DATABASE_VARIABLE.fullmatch(name)
