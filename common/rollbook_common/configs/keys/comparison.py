@@ -27,7 +27,7 @@ RESPELLED: Final = "respelled"
 """``slave_1`` and ``slave1`` are one property, but two keys of a map. This difference cannot be promoted."""
 
 MAX_SHOWN_CHARACTERS: Final = 1000
-_LABEL_KEYS: Final = ("id", "name", "resource")  # Sentinel's rules have only a resource.
+_LABEL_KEYS: Final = ("id", "name", "resource", "path")  # Rules, such as rate limits, rarely have a name.
 _SHORTCUT_NAME: Final = re.compile(r"\w*(?:Header|Parameter|Query|Cookie)=[^,]*|[\w.-]+(?==)")
 """Matches the part that identifies a gateway's predicate or filter, such as ``AddRequestHeader=X-Auth``."""
 

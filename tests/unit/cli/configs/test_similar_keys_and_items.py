@@ -15,6 +15,7 @@ CASES = [
     ("l: ['/cb?t=a']", "l: ['/cb?t=b']", f"{PROMOTE} l[0]", "t=b", "unless you also name l[target=0]"),
     ("l: ['AddRequestHeader=A,1']", "l: ['AddRequestHeader=B,2']", f"{PROMOTE} l[0]", "B,2", "is kept"),
     ("l: ['Path=/a,/b']", "l: ['Path=/a']", f"{PROMOTE} l[0]", "l: ['Path=/a,/b']", ""),
+    ("l:\n- path: /a", "l:\n- path: /b", f"{PROMOTE} l[0]", "/a\n- path: /b", ""),
     ("l:\n- resource: /a", "l:\n- resource: /b", f"{PROMOTE} l[0]", "/a\n- resource: /b", ""),
     ("a: 1", "a: 1\n---\nspring.profiles: dev", "set a.yml a 3 --profile prod", "spring.profiles: prod", ""),
     ("a: 1", "a: 192.168.1.15", "replace 192.168.1 10.0.1 -y", "10.0.1.15", ""),
