@@ -11,6 +11,7 @@ from tests.support.storage.etcd_cluster import Etcd, program
 from fleet import EmulatedNetwork, faketime, missing_prerequisites
 from fleet.official import build_available_clients
 from guarantees.history import checker
+from sdks import BUILDS
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -36,6 +37,9 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         checker()
     if "load" in wanted and not missing_prerequisites():
         build_available_clients()
+    if "laptops" in wanted and not missing_prerequisites():
+        for name in ("spring4", "gateway", "dubbo"):
+            BUILDS[name].ready()
 
 
 @pytest.fixture
