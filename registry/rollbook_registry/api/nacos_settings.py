@@ -133,7 +133,7 @@ class NacosSettings(SettingsGroup):
     def __post_init__(self) -> None:
         super().__post_init__()
         for prefix in set(self.nacos_prefixes) - {NACOS_PREFIX}:
-            if not _CONTEXT_PATH.fullmatch(prefix):
+            if not self.nacos_context_path or not _CONTEXT_PATH.fullmatch(prefix):
                 accepted = "/ or a path of letters, digits, '.', '_', and '-', with no segment v1, v2, or v3"
                 raise bad_value("--nacos-context-path", self.nacos_context_path, accepted)
             if reserved := _RESERVED_PATH.match(f"{prefix}/"):

@@ -49,6 +49,10 @@ def main(options: tuple[str, ...]) -> None:
 
     OPTIONS are the options of rollbook-registry. Pass --help-all to list them.
     """
+    # If -h were declared as an option, Click would also find it inside a Java option such as -Dnacos.home.
+    if "-h" in options[:1]:
+        click.echo(click.get_current_context().get_help())
+        return
     # Process 1 ignores every signal that it does not handle, and the registry's handlers do not exist yet.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     home = Path(os.environ.pop("ROLLBOOK_STANDALONE_HOME", "/home/nacos"))
@@ -79,7 +83,7 @@ def _drop_nacos_command(command: click.Command, options: tuple[str, ...]) -> tup
     remedy = 'remove the "command" and "entrypoint" keys ("args" and "command" in Kubernetes)'
     if options == ("-m", "standalone"):
         return ()
-    if options and not re.match(r"-h$|--[\w-]+(?:=|$)", options[0]):
+    if options and not re.match(r"--[\w-]+(?:=|$)", options[0]):
         click.echo(f"Warning: Rollbook ignores the container's command and its arguments, so {remedy}.")
         return ()
     try:

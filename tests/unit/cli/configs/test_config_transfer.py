@@ -207,13 +207,14 @@ async def test_an_export_fails_if_a_configuration_is_corrupted(registry, run, tm
     assert await run("export", tmp_path / "all.zip", "--search", "other") == (0, "")
 
 
-async def test_an_import_checks_syntax_by_the_type_that_will_be_stored(registry, run, tmp_path):
+async def test_an_import_checks_syntax_by_the_stored_type_or_the_extension(registry, run, tmp_path):
     await publish(registry, "G/typed", b"{}", details=ConfigDetails(type="json"))
     await publish(registry, "G/text.json", details=ConfigDetails(type="text"))
     source = tmp_path / "some.zip"
     source.write_bytes(make_zip({"G/new.json": "{", "G/typed": "{", "G/text.json": "{", "G/good.json": "{}"}))
     status, errors = await run("import", source, "--yes")
-    assert (status, [line.split(": ")[1] for line in errors.splitlines()]) == (0, ["G/new.json", "G/typed"])
+    warned = [line.split(": ")[1] for line in errors.splitlines()]
+    assert (status, warned) == (0, ["G/new.json", "G/typed", "G/text.json"])
     assert await run("import", source, "--yes") == (0, "")
 
 

@@ -49,9 +49,9 @@ def _omit_envelope(handler: Handler, request: RequestContext) -> object:
     return V1.encode_result(handler(request))
 
 
-def _use_custom_id(handler: Handler, request: RequestContext) -> object:
-    id_ = request.parameters.get_text("customNamespaceId")
-    return handler(request._replace(parameters=request.parameters.with_parameters({"namespaceId": id_})))
+def _use_custom_id(handler: Handler, context: RequestContext) -> object:
+    id_ = context.parameters.get_text("customNamespaceId")
+    return handler(context._replace(parameters=context.parameters.with_parameters({"namespaceId": id_})))
 
 
 async def _return_null_if_missing(handler: Handler, request: RequestContext) -> object:
