@@ -118,20 +118,20 @@ class NamespaceRules(NamedTuple):
             )
 
     def check_registration(self, kubernetes_namespace: str, key: ServiceKey) -> None:
-        self._check_allowed(kubernetes_namespace, key, f"register in {key}", "service")
+        if not self.allows_registration(kubernetes_namespace, key):
+            raise self._make_denial(kubernetes_namespace, key, f"register in {key}", "service")
 
     def check_publication(self, kubernetes_namespace: str, key: ConfigKey) -> None:
-        self._check_allowed(kubernetes_namespace, ServiceKey(*key), f"publish {key}", "configuration")
+        if not self.allows_registration(kubernetes_namespace, ServiceKey(*key)):
+            raise self._make_denial(kubernetes_namespace, ServiceKey(*key), f"publish {key}", "configuration")
 
-    def _check_allowed(self, kubernetes_namespace: str, key: ServiceKey, action: str, noun: str) -> None:
-        if self.allows_registration(kubernetes_namespace, key):
-            return
+    def _make_denial(self, kubernetes_namespace: str, key: ServiceKey, action: str, noun: str) -> Problem:
         allowed = ", ".join(
             f"{rule.registry_namespace(kubernetes_namespace)}/{rule.service}"
             for rule in self.rules
             if rule.applies_to(kubernetes_namespace)
         )
-        raise Problem(
+        return Problem(
             "forbidden",
             f"Kubernetes namespace {kubernetes_namespace or '(unknown)'} is not allowed to {action} "
             "(--kubernetes-namespaces)",

@@ -208,14 +208,15 @@ class RegistrationCommands:
         lease = self._writable_lease(id_, now)
         entries = list(entries)
         if entries:  # A gRPC client deregisters by replacing its entries with none.
-            self._check_new_entries(id_, entries, now, limited=lease.expires)
+            self._check_new_entries(id_, entries, now, limited=lease.kind.expires)
         registered = [
             self._entries.register_entry(lease, entry, now, registrant, reported_ip) for entry in entries
         ]
         if replaced:
-            refs = {entry.ref for entry in entries}
-            for ref in [entry.ref for entry in replaced]:
-                if ref not in refs and (lease_entry := lease.find_entry(ref)) is not None:
+            kept = set(registered)
+            for entry in replaced:
+                lease_entry = lease.find_entry(entry.ref)
+                if lease_entry is not None and lease_entry not in kept:
                     self._entries.remove_lease_entry(
                         lease, lease_entry, EventReason.DEREGISTERED, now, quietly=True
                     )
@@ -307,10 +308,9 @@ class RegistrationCommands:
 
     def find_registrations(self, ref: EntryRef, *, include_operators: bool) -> list[Registration]:
         """Return the registrations of an ephemeral instance by all publishers, on any replica."""
-        group = self._groups.get(group_key(ref))
         return [
             Registration(lease_entry.lease, lease_entry.ref, lease_entry.first_order)
-            for lease_entry in (group.entries if group else ())
+            for lease_entry in self._groups.get_entries(group_key(ref))
             if (lease_entry.entry.service_key, lease_entry.entry.ip, lease_entry.entry.port)
             == (ref.service_key, ref.ip, ref.port)
             and lease_entry.entry.ephemeral
@@ -347,7 +347,7 @@ class RegistrationCommands:
     def _finish_registration(self, lease: Lease, registered: list[LeaseEntry], now: float) -> int:
         if registered:
             self._superseded.remove_superseded_entries(lease, registered, now)
-        if lease.kind is not LeaseKind.HTTP:
+        if not lease.kind.is_http:
             self._leases.record_lease_heartbeat(lease, now)
         # Existing entries already have a timer, so only the new ones need scheduling.
         if registered:
@@ -361,7 +361,7 @@ class RegistrationCommands:
             raise Problem("lease_ended", f"lease {id_} has ended or is not attached; attach to it again")
         if lease.origin != self._leases.ordinal:
             lease = self._leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=0, epoch=0, now=now)
-        if lease.kind is LeaseKind.OPERATOR:
+        if lease.kind.is_operator:
             self._operators.check_operator_epoch(lease.epoch)
         return lease
 

@@ -36,15 +36,13 @@ class SupersededEntries:
         newest: dict[GroupKey, dict[tuple[str, int], LeaseEntry]] = {}
         for lease_entry in new_entries:
             key = group_key(lease_entry.ref)
-            group = self._groups.get(key)
-            if group is not None and len(group.entries) > 1:
+            if len(self._groups.get_entries(key)) > 1:
                 at = lease_entry.entry.ip, lease_entry.entry.port
                 successors = newest.setdefault(key, {})
                 if at not in successors or successors[at].order < lease_entry.order:
                     successors[at] = lease_entry
         for key, successors in newest.items():
-            group = self._groups.get(key)
-            for other in group.entries if group is not None else ():
+            for other in self._groups.get_entries(key):
                 successor = successors.get((other.entry.ip, other.entry.port))
                 if successor is None or other.lease == lease.id or not other.kind.has_connection:
                     continue
@@ -84,8 +82,7 @@ class SupersededEntries:
 
     def _competing_entries(self, lease_entry: LeaseEntry) -> Iterator[LeaseEntry]:
         """Yield the entries of other leases that could replace this entry, excluding orphans."""
-        group = self._groups.get(group_key(lease_entry.ref))
-        for other in group.entries if group is not None else ():
+        for other in self._groups.get_entries(group_key(lease_entry.ref)):
             is_same = (other.entry.ip, other.entry.port) == (lease_entry.entry.ip, lease_entry.entry.port)
             if (
                 is_same

@@ -292,7 +292,7 @@ def _merge_endpoint_entries(entries: Collection[LeaseEntry]) -> Iterator[MergeDe
 
 def separate_unverified(publishers: list[LeaseEntry]) -> tuple[list[LeaseEntry], list[LeaseEntry]]:
     """Split an endpoint's entries into those that take effect and those that a pod's own entry hides."""
-    if not any(e.relayed_pod for e in publishers):
+    if len(publishers) <= 1 or not any(e.relayed_pod for e in publishers):
         return publishers, []
     return [e for e in publishers if not e.is_unverified], [e for e in publishers if e.is_unverified]
 

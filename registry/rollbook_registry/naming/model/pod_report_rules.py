@@ -31,12 +31,13 @@ from rollbook_common.kubernetes.pod_report_format import (
 from rollbook_registry.naming.model.leases import LeaseEntry
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import LeaseId
 
 _MAX_SERVERS_LENGTH: Final = 500
+_STOPPING_STATES: Final = {ReportedState.DRAINING, ReportedState.STOPPED}
 
 
 class PodRule(StrEnum):
@@ -64,7 +65,7 @@ def _get_state(report: LeaseEntry) -> str:
 
 
 def _is_stopping(report: LeaseEntry) -> bool:
-    return _get_state(report) in {ReportedState.DRAINING, ReportedState.STOPPED}
+    return _get_state(report) in _STOPPING_STATES
 
 
 def _get_creation_time(report: LeaseEntry) -> int:
@@ -82,15 +83,16 @@ def _rank_report(report: LeaseEntry) -> tuple[object, ...]:
     return (report.epoch, not _is_stopping(report), _get_creation_time(report), report.order, report.lease)
 
 
+def _is_newer_than_all(report: LeaseEntry, registrations: Collection[LeaseEntry]) -> bool:
+    return all(each.order < report.order for each in registrations)
+
+
 class NacosPod(msgspec.Struct, frozen=True):
     """The operator's current report for an address, and the reports of that pod's sidecar."""
 
+    uid: str
     report: LeaseEntry
-    sidecar_reports: list[LeaseEntry]
-
-    @property
-    def uid(self) -> str:
-        return get_reported_pod(self.report.ref)
+    sidecar_reports: tuple[LeaseEntry, ...]
 
     @property
     def full_name(self) -> str:
@@ -135,10 +137,9 @@ class NacosPod(msgspec.Struct, frozen=True):
     def describe_rule(self, rule: PodRule) -> Phrase:
         return Phrase(rule.value, pod=self.full_name)
 
-    def choose_rule(self, registrations: Iterable[LeaseEntry]) -> PodRule:
+    def choose_rule(self, registrations: Collection[LeaseEntry]) -> PodRule:
         """Return the rule for the instance that results from these entries."""
-        latest_registration = max((e.order for e in registrations), default=0)
-        if self._is_drained(latest_registration):
+        if self._is_drained(registrations):
             return PodRule.DRAINED
         if self.report.silent and _get_state(self.report) != ReportedState.DEBUG_COPY:
             return PodRule.UNKNOWN
@@ -147,14 +148,14 @@ class NacosPod(msgspec.Struct, frozen=True):
                 return PodRule.READY
             case ReportedState.STARTING | ReportedState.UNREADY:
                 return PodRule.UNREADY
-            case ReportedState.DEBUG_COPY if (
-                not self.report.silent or latest_registration < self.report.order
+            case ReportedState.DEBUG_COPY if not self.report.silent or _is_newer_than_all(
+                self.report, registrations
             ):
                 return PodRule.DEBUG_COPY
             case _:
                 return PodRule.UNKNOWN
 
-    def _is_drained(self, latest_registration: int) -> bool:
+    def _is_drained(self, registrations: Collection[LeaseEntry]) -> bool:
         for report in filter(_is_stopping, (self.report, *self.sidecar_reports)):
             is_restart = report is not self.report and _get_state(report) == ReportedState.STOPPED
             if is_restart and report.order < self.report.order:
@@ -162,7 +163,7 @@ class NacosPod(msgspec.Struct, frozen=True):
             if is_restart and not self.report.silent:
                 return True  # the operator's report still describes the old process
             is_draining_now = _get_state(report) == ReportedState.DRAINING and not report.silent
-            if is_draining_now or latest_registration < report.order:
+            if is_draining_now or _is_newer_than_all(report, registrations):
                 return True
         return False
 
@@ -172,7 +173,9 @@ class NacosPodIndex:
 
     def __init__(self) -> None:
         self.by_address: dict[str, list[LeaseEntry]] = {}
-        self._by_pod: dict[str, list[LeaseEntry]] = {}
+        """The reports for each address. The first one describes the pod that currently uses the address."""
+        self._operator_reports: dict[str, list[LeaseEntry]] = {}
+        self._sidecar_reports: dict[str, list[LeaseEntry]] = {}
         self._without_relay: list[LeaseEntry] = []
         self.http_leases: dict[str, LeaseId] = {}
         """Maps each pod address to the lease of its most recent HTTP registration on this replica."""
@@ -182,14 +185,18 @@ class NacosPodIndex:
             self.http_leases[client_ip] = lease
 
     def add_report(self, report: LeaseEntry) -> None:
-        self._by_pod.setdefault(get_reported_pod(report.ref), []).append(report)
+        by_pod = self._operator_reports if report.kind.is_operator else self._sidecar_reports
+        by_pod.setdefault(get_reported_pod(report.ref), []).append(report)
         if report.kind.is_operator:
-            self.by_address.setdefault(report.ref.ip, []).append(report)
+            at_address = self.by_address.setdefault(report.ref.ip, [])
+            at_address.append(report)
+            at_address.sort(key=_rank_report, reverse=True)
             if report.entry.metadata.get(RELAY_KEY) == RELAY_DOWN:
                 self._without_relay.append(report)
 
     def remove_report(self, report: LeaseEntry) -> None:
-        _remove_from(self._by_pod, get_reported_pod(report.ref), report)
+        by_pod = self._operator_reports if report.kind.is_operator else self._sidecar_reports
+        _remove_from(by_pod, get_reported_pod(report.ref), report)
         if report.kind.is_operator:
             _remove_from(self.by_address, report.ref.ip, report)
         if report in self._without_relay:
@@ -200,10 +207,9 @@ class NacosPodIndex:
     def find_pod_at(self, ip: str) -> NacosPod | None:
         if ip not in self.by_address:
             return None
-        reports = self.by_address[ip]
-        report = reports[0] if len(reports) == 1 else max(reports, key=_rank_report)
-        of_pod = self._by_pod[get_reported_pod(report.ref)]
-        return NacosPod(report, [each for each in of_pod if not each.kind.is_operator])
+        report = self.by_address[ip][0]
+        uid = get_reported_pod(report.ref)
+        return NacosPod(uid, report, tuple(self._sidecar_reports.get(uid, ())))
 
     def find_pod(self, uid: str) -> NacosPod | None:
         return next(map(self.find_pod_at, self.list_addresses(uid)), None)
@@ -218,8 +224,8 @@ class NacosPodIndex:
 
     def list_addresses(self, uid: str) -> list[str]:
         """Return the addresses that a pod has, omitting any that have been reassigned to a newer pod."""
-        reported = {report.ref.ip for report in self._by_pod.get(uid, ())}
-        return [ip for ip in sorted(reported) if (pod := self.find_pod_at(ip)) and pod.uid == uid]
+        reports = self._operator_reports.get(uid, ())
+        return sorted([report.ref.ip for report in reports if report is self.by_address[report.ref.ip][0]])
 
 
 def _remove_from(index: dict[str, list[LeaseEntry]], key: str, report: LeaseEntry) -> None:

@@ -108,6 +108,13 @@ class EntryGroups:
         listed = (ListedInstance(group.entry.service_key, instance),) if instance is not None else ()
         return EntryGroup((group,), listed)
 
+    def get_entries(self, key: GroupKey) -> tuple[LeaseEntry, ...]:
+        """Return a group's entries, if it exists, without the cost of building an `EntryGroup`."""
+        group = self._groups.get(key)
+        if group is None:
+            return ()
+        return (group,) if isinstance(group, LeaseEntry) else group.entries
+
     def is_private(self, lease_entry: LeaseEntry) -> bool:
         """Return whether an entry is private. A pod's entry never is, even if the pod is reported later."""
         return lease_entry.private_to is not None and lease_entry.ref.ip not in self.nacos_pods.by_address
@@ -307,5 +314,5 @@ class EntryGroups:
         for key in list(self.pending_merges):
             if isinstance(key, str):
                 self._schedule_pod_merges(key)
-            elif pod := self.nacos_pods.find_pod_at(key.ip):
+            elif (pod := self.nacos_pods.find_pod_at(key.ip)) and pod.uid in self._groups:
                 self.pending_merges[pod.uid] = None

@@ -152,7 +152,7 @@ class LeaseTable:
             self.schedule_expiry(lease)
 
     def schedule_expiry(self, lease: Lease, entries: Iterable[LeaseEntry] | None = None) -> None:
-        if lease.origin == self.ordinal and lease.expires:
+        if lease.origin == self.ordinal and lease.kind.expires:
             chosen = lease.entries.values() if entries is None else entries
             deadline = lease.next_deadline(chosen)
             if deadline is not None:

@@ -46,10 +46,10 @@ def follow_pod(
 
 def find_pod_rule(groups: EntryGroups, ref: EntryRef) -> tuple[NacosPod, PodRule] | None:
     """Return the pod at the address of a self-registered endpoint, and the rule that applies to it."""
-    pod, group = groups.nacos_pods.find_pod_at(ref.ip), groups.get(ref)
-    if pod is None or group is None:
+    pod = groups.nacos_pods.find_pod_at(ref.ip)
+    if pod is None:
         return None
-    registrations, _ = separate_unverified([e for e in group.entries if e.kind.is_publisher])
+    registrations, _ = separate_unverified([e for e in groups.get_entries(ref) if e.kind.is_publisher])
     if not registrations:
         return None
     return pod, PodRule.DUPLICATE if _is_duplicate(groups, pod, ref) else pod.choose_rule(registrations)
@@ -120,7 +120,7 @@ def _is_duplicate(groups: EntryGroups, pod: NacosPod, ref: EntryRef) -> bool:
 
 
 def _apply_pod_rule(groups: EntryGroups, ref: EntryRef, listed: ListedInstances) -> ListedInstances:
-    found = find_pod_rule(groups, ref)
+    found = find_pod_rule(groups, ref) if listed else None
     if found is None:
         return listed
     _, rule = found

@@ -261,3 +261,18 @@ def test_a_repeated_report_of_a_drained_pod_applies_to_a_later_registration(stat
     assert state.only().healthy
     report(state, "stopped")
     assert not state.only().healthy
+
+
+@pytest.mark.parametrize("names", [("old", "new"), ("new", "old")])
+def test_a_reused_address_belongs_to_the_newer_pod_until_it_stops(names):
+    state = SimulatedCatalog()
+    pods = state.catalog.groups.nacos_pods
+    addresses = {"old": ["10.0.0.1", "fd00::1"], "new": ["10.0.0.1"]}
+    for epoch, name in itertools.product((1, 2), names):
+        report(state, "ready", name, ips=addresses[name], epoch=epoch)
+    report_from_sidecar(state, "draining", "old")
+    assert (pods.list_addresses("old"), pods.list_addresses("new")) == (["fd00::1"], ["10.0.0.1"])
+    assert not pods.find_pod_at("10.0.0.1").sidecar_reports
+    report(state, "stopped", "new", epoch=2)
+    assert (pods.list_addresses("old"), pods.list_addresses("new")) == (addresses["old"], [])
+    assert pods.find_pod_at("10.0.0.1").sidecar_reports
