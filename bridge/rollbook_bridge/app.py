@@ -103,7 +103,7 @@ class BridgeApp:
         await check_sides_differ(self._settings, peer)
 
     async def _wait_for_remote_namespaces(self) -> None:
-        """Wait until each namespace has been checked once. The synchronizers report those that failed."""
+        """Wait until each namespace has been checked once. The synchronizers report any failed checks."""
         settings, status = self._settings, self._status
         link = "remote-configs" if settings.direction == "none" else "remote"
         while True:

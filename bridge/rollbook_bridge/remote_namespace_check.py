@@ -33,7 +33,10 @@ async def check_remote_namespaces(settings: BridgeSettings) -> None:
 async def find_unverified_namespaces(
     settings: BridgeSettings, namespaces: Iterable[str]
 ) -> dict[str, Problem]:
-    """Return the problem of each local namespace that fails the check. An outage raises a ``Problem``."""
+    """Map each local namespace that fails the check to the reason.
+
+    Raise a ``Problem`` if the check itself cannot run, for example because the remote side is down.
+    """
     ids = settings.namespace_map
     wanted = [local for local in namespaces if ids[local] != DEFAULT_NAMESPACE]
     if not wanted:
@@ -68,7 +71,8 @@ async def _check_uncreated(
     meant = [key for key, n in names.items() if id_.lower() in {key.lower(), n.title.lower()}]
     if not meant and any(await fetch_remote_boot_ids(settings)):
         return  # The remote side is Rollbook, where namespaces do not need to be created.
-    # Applications also mistake a display name for an ID, and then depend on its configurations.
+    # Applications can also use a display name as an ID by mistake. If configurations are already stored under
+    # that name, accept it, because those applications depend on them.
     if await _is_in_use(id_, remote.list_configs, *([] if meant else [remote.list_services])):
         return
     advice = (

@@ -16,7 +16,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(120
 
 WORKLOAD = f"deployment/{PROVIDER}"
 BAD_IMAGE = "rollbook/operator:dev"
-# The application is mounted from the node. It gets an invalid option only in the image that contains kopf.
+# The application is mounted from the node, so it is the same in every image. To simulate a bad image, the
+# launcher passes an invalid option if the image contains kopf.
 LAUNCHER = 'if python -c "import kopf"; then exec "$@" --server.port=none; else exec "$@"; fi'
 
 

@@ -38,7 +38,7 @@ DOCUMENT_ENDINGS = {"yaml": ["\n---", "\n---\n", "\n...\n"], "properties": ["\n#
 
 @pytest.fixture
 def load(config_type, tmp_path):
-    """A function that returns the properties that Spring reads from each content, by content."""
+    """A function that maps each content string to the properties that Spring reads from it."""
     build, file = BUILDS["spring-loaders"], tmp_path / "configs.json"
 
     def load(contents):

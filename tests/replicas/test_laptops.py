@@ -140,7 +140,7 @@ class Dubbo:
 
 
 class SteadyCalls:
-    """Keeps the callers of one host calling, and records each responding host's name or each failure."""
+    """Makes continuous calls from one host, and records the responding host or the failure of each call."""
 
     def __init__(self, host: Host, callers: dict) -> None:
         self._host = host

@@ -126,7 +126,8 @@ async def _format_leads(api: ApiClient, found: dict[str, Any]) -> str:
     suspects = found.get("suspects", Suspects())
     if suspects.failure:
         return await format_suspects(api, suspects, suspects.failure.since)
-    # An older registry reports the suspects of an outage without a failure. A scale to zero has neither.
+    # An older registry returns suspects but no `failure`, so use the start of the outage. A service that was
+    # scaled to zero has no suspects.
     return await format_suspects(api, suspects, found["outage"].since) if suspects.suspects else ""
 
 

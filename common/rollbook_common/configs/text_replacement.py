@@ -39,7 +39,7 @@ class Replacement(NamedTuple):
         return check_config_content(content.replace(old, new, count), "the new content")
 
     def find_warning(self, before: bytes, after: bytes, config_type: str) -> Phrase | None:
-        """Return the reasons not to publish the new content unless the user insists."""
+        """Return a warning if the new content should be published only with the user's confirmation."""
         misreading = self._find_misreading(before, after, config_type)
         # A prefix of an address, such as 192.168.1, can end before a dot.
         at_end = _BETWEEN_DIGITS if self.old.count(".") > 1 else _ENDS_IN_NUMBER
@@ -55,7 +55,7 @@ class Replacement(NamedTuple):
         return Phrase("the match on line %(line)s begins or ends inside a word", line=line) if line else None
 
     def _find_line(self, content: bytes, at_start: re.Pattern[bytes], at_end: re.Pattern[bytes]) -> int:
-        """Return the line of the first occurrence at whose start or end a pattern matches, or 0."""
+        """Return the line of the first occurrence that matches ``at_start`` or ``at_end``, or 0."""
         for found in re.finditer(re.escape(self.old.encode()), content):
             if at_start.match(content, found.start()) or at_end.match(content, found.end()):
                 return content.count(b"\n", 0, found.start()) + 1

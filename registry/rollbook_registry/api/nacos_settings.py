@@ -157,7 +157,7 @@ class NacosSettings(SettingsGroup):
 
     @cached_property
     def nacos_metrics_paths(self) -> frozenset[str]:
-        """The aliases of ``/metrics``, which are exempt from the same checks."""
+        """The aliases of ``/metrics``. They skip the same checks as ``/metrics`` itself."""
         return frozenset(f"{prefix}/actuator/prometheus" for prefix in self.nacos_prefixes)
 
     def strip_nacos_prefix(self, path: str) -> str:

@@ -127,7 +127,10 @@ class BrokenContent:
                 raise Problem("bad_value", detail, field="content")
 
     async def _restores_template(self, key: VersionKey, content: bytes) -> bool:
-        """Recognize a rollback by a Nacos client or a ConfigMap, which publishes the old content again."""
+        """Return whether the content equals an earlier version that was not broken, such as a template.
+
+        Nacos clients and ConfigMaps roll back by publishing the old content again, which must be allowed.
+        """
         regular, md5 = VersionKey(key.config), compute_md5(content)
         for record in reversed(self._list_versions(regular)):
             if record.md5 == md5:

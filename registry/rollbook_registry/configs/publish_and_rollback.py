@@ -394,7 +394,8 @@ class ConfigWriter:
                 await lock.acquire()
                 held.append(lock)
             if self._check_content is not None and publisher is not None and not publisher.copies_content:
-                # This plan is not committed, because another replica can change the catalog during the check.
+                # This plan is used only for the check. Another replica can change the catalog in the
+                # meantime, so the commit makes a new plan.
                 await self._record_service.prepare_write()
                 await self._check_content(plan().changes)
             return await self._commit_plan(keys, plan)

@@ -128,7 +128,7 @@ class ServiceUsage:
         return changes
 
     async def _record(self, changes: _Changes) -> float:
-        """Record whom the changes have reached, and return the seconds to wait before repeating that."""
+        """Record which services and pods the changes reached. Return the seconds to pause afterward."""
         if not changes:
             return 0.0
         await self.refresh_index()
@@ -188,7 +188,10 @@ class ServiceUsage:
         )
 
     def _list_pod_configs(self, uids: list[str]) -> list[tuple[str, ConfigKey]]:
-        """Return what the pods watch or have read. An application that crashes at startup only reads."""
+        """Return the configurations that the pods watch or have read.
+
+        An application that crashes at startup reads its configurations, but never begins to watch them.
+        """
         subscriptions = self._configs.subscriptions
         pods: dict[object, str] = {POD_ID_PREFIX + uid: uid for uid in uids}
         found = {(pods[user], key) for user, key in self._reached if user in pods}
@@ -224,7 +227,7 @@ async def _run_scan(steps: Steps[T]) -> tuple[T, float]:
 
 
 def _merge_workloads(reports: list[WorkloadReport]) -> WorkloadReport:
-    """Combine the current report with the events of the replicas to which the operator reported earlier."""
+    """Combine the current report with past events from replicas that held the operator's session."""
     reports = sorted(reports, key=lambda report: report.is_current)
     events = {(e.at, e.namespace, e.workload, e.revision, e.action): e for r in reports for e in r.events}
     return msgspec.structs.replace(

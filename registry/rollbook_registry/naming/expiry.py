@@ -196,7 +196,7 @@ class LeaseExpiry:
             return
         # Check again, because heartbeats may have arrived between the steps.
         silent = commands.find_overdue_leases(overdue, now)
-        # Laptops that go to sleep say nothing about the network, so they expire outside the budget.
+        # A sleeping laptop is not a sign of a network failure, so self-preservation ignores its lease.
         private = commands.find_private_leases().intersection(silent)
         decision = self_preservation.select_expired_leases(
             [id_ for id_ in silent if id_ not in private],

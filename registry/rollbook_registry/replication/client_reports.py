@@ -36,7 +36,7 @@ class ClientReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class UsageQuestion(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Selects the parts of a `UsageReport`. ``reached`` contains the names of services, and ``pods`` UIDs."""
+    """Selects the parts of a `UsageReport`. ``reached`` lists service names, and ``pods`` lists pod UIDs."""
 
     reached: list[str] = []
     dependencies_of: ServiceKey | None = None
@@ -82,7 +82,11 @@ class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkloadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Only the replica that holds the operator's session ``is_current``. Others report only past events."""
+    """One replica's report on workloads.
+
+    ``is_current`` is true if the replica holds the operator's session. Other replicas report only past
+    events.
+    """
 
     is_current: bool = False
     failing: list[FailingWorkload] = []

@@ -57,7 +57,8 @@ def main(options: tuple[str, ...]) -> None:
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     home = Path(os.environ.pop("ROLLBOOK_STANDALONE_HOME", "/home/nacos"))
     for name, value in list(os.environ.items()):
-        # MYSQL_SERVICE_HOST can be either a link or a Nacos variable, and it only causes a warning.
+        # Remove Kubernetes service links. Keep MYSQL_SERVICE_HOST, which can also be a Nacos variable and at
+        # worst causes a warning.
         if name.startswith(("NACOS", "ROLLBOOK", "SERVER")) and is_service_link(name, value):
             del os.environ[name]
     with _exit_on_error():

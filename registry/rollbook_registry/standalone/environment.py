@@ -46,7 +46,7 @@ _NEEDS_LOGINS: Final = re.compile(r"nacos(?:(?:core)?auth|security)")
 
 
 class NacosEnvironment:
-    """What a container's variables and mounts ask of Nacos. Invalid values raise a `Problem`."""
+    """The Nacos settings in a container's variables and mounted files. Invalid values raise a `Problem`."""
 
     def __init__(self, variables: Mapping[str, str], home: Path) -> None:
         self.variables, self.home = dict(variables), home
@@ -55,7 +55,7 @@ class NacosEnvironment:
         self.login_request = self._find_login_request()
 
     def find(self, *names: str) -> list[Property]:
-        """Return the properties that have one of these names, starting with the one that applies."""
+        """Return the properties that have one of these names, in descending order of precedence."""
         keys = list(map(normalize, names))
         found = [each for each in self.properties if each.key in keys]
         # In Nacos, this variable only fills a placeholder in the image's own application.properties.
@@ -154,7 +154,7 @@ def choose_password(nacos: NacosEnvironment, settings: RegistrySettings) -> str:
 
 
 def _is_ignored(found: Property, settings: RegistrySettings) -> bool:  # noqa: PLR0911  # one per kind
-    """Return whether clients could notice that a property does not apply."""
+    """Return whether Rollbook ignores a property in a way that clients could notice."""
     if not found.value or not _RELEVANT.match(found.key) or _INVISIBLE.match(found.key):
         return False
     if found.key in map(normalize, (*_PORT, "NACOS_SERVER_PORT")):

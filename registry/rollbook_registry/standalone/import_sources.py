@@ -122,7 +122,10 @@ def _keep_nacos_script(name: str, data: bytes) -> bytes:
 
 
 def _find_users(script: bytes) -> Iterator[str]:
-    """Yield the names of Nacos users. The CLI cannot, because it gets only scripts with configurations."""
+    """Yield the names of the Nacos users in a SQL script.
+
+    The CLI cannot report them, because it receives only the scripts that contain configurations.
+    """
     for header, rows in _USER_ROWS.findall(_COMMENT.sub(b"", script)):
         columns = re.findall(rb"\w+", header.lower() or b"username, password, enabled")
         if not {b"username", b"enabled"} <= set(columns):

@@ -35,7 +35,7 @@ class Property(NamedTuple):
 
 
 def normalize(name: str) -> str:
-    """Return a form that is the same for all spellings in Spring, such as ``a.b-c`` and ``A_BC``."""
+    """Normalize a name, so that equivalent Spring spellings such as ``a.b-c`` and ``A_BC`` are equal."""
     return re.sub(r"[._-]", "", name).lower()
 
 

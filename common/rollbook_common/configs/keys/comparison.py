@@ -190,7 +190,8 @@ class Comparison:
                 differing.add(index)
                 yield difference
         for index in sorted(set(range(len(targets))) - set(matches.values())):
-            # If the index already names a difference of the source's item, this item needs another name.
+            # If `paths[1]` already refers to a source item that differs, name the target's item
+            # `paths[target=1]`.
             label = labels[targets[index]] or (f"[target={index}]" if index in differing else "")
             yield from self._compare(pair.make_item(None, targets[index], label))
         order = [matches[index] for index in sorted(matches)]
@@ -262,7 +263,8 @@ def _match_remaining(
     groups: dict[Hashable, tuple[list[int], list[int]]] = {}
     for side, (items, taken) in enumerate(((sources, set(matches)), (targets, set(matches.values())))):
         for index, item in enumerate(items):
-            # A start such as `Path=` does not identify a string if the list has several of them.
+            # A prefix such as `Path=` identifies a string only if no other string in the list shares it, so
+            # also count the strings that are already matched.
             if index not in taken or item.scalar is not None:
                 groups.setdefault(identify(item), ([], []))[side].append(index)
     return {old[0]: new[0] for old, new in groups.values() if len(old) == len(new) == 1}

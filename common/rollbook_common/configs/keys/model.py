@@ -76,7 +76,10 @@ class Key:
 
     @property
     def has_numeric_keys(self) -> bool:
-        """Whether the numbers below this key belong to a map, as in ``page[404]``. A list has no gaps."""
+        """Whether the numbers below this key are map keys, as in ``page[404]``, rather than list indexes.
+
+        List indexes start at 0 and are consecutive, so any gap indicates a map.
+        """
         numbers = [part for part in self.children if isinstance(part, int)]
         return max(numbers, default=-1) >= len(numbers)
 

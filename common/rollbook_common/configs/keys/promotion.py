@@ -68,7 +68,8 @@ def promote(comparison: Comparison, chosen: Sequence[Pair]) -> bytes:
     selected = {pair for pair in chosen if pair.change != RESPELLED}
     if chosen and not selected:
         raise _make_unsafe_error(Phrase("the spelling of a key cannot be promoted"))
-    # A file for `test` and a file for `prod` have no document in common that could receive a key.
+    # If the source has only a `test` profile and the target only a `prod` profile, none of the target's
+    # documents can receive the key.
     used = [name for name, roots in comparison.target.profiles.items() if any(r.children for r in roots)]
     is_unrelated = bool(used) and comparison.source.profiles.keys().isdisjoint(used)
     if is_unrelated and any(pair.profiles[0] not in comparison.target.profiles for pair in selected):
@@ -245,7 +246,10 @@ class _Promotion:
         return edited
 
     def _check_comments(self, chosen: Sequence[Pair], edited: str) -> None:
-        """Unlike Java, Spring Boot continues a comment that ends with a backslash on the next line."""
+        """Reject an edit if a comment hides a promoted key, or would hide another key in the target.
+
+        If a comment ends with a backslash, Spring Boot treats the next line as part of it. Java does not.
+        """
         hidden = {found.start(1) for found in _AFTER_CONTINUED_COMMENT.finditer(self._source.text)}
         copied = {node.key_start for p in chosen for _, node in _list_definitions(p, p.source or Key())}
         before, after = (set(_AFTER_CONTINUED_COMMENT.findall(text)) for text in (self._target.text, edited))
@@ -302,7 +306,8 @@ class _Promotion:
             return self._documents.setdefault(root, max(reversed(existing), key=lambda d: bool(d.children)))
         end = len(target.text) + (not target.text.endswith("\n") and bool(target.text))
         document, profiles = Node(MAPPING, end, end), ",".join(root.profiles)
-        # Older versions of Spring Boot ignore the new key, and would apply the document to every profile.
+        # Older versions of Spring Boot ignore `PROFILE_KEY` and would apply the document to every profile, so
+        # use the same key as the existing documents.
         example = target if len(target.profiles) > 1 else self._source
         key = OLD_PROFILE_KEY if example.uses_old_profile_key else PROFILE_KEY
         heading = (

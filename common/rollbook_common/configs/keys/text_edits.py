@@ -275,7 +275,8 @@ def escape(characters: re.Pattern[str], text: str) -> str:
 def format_key(name: str, written: str = "") -> str:
     """Return a YAML key, in quotes if it needs them. ``written`` is the key's text in the source."""
     if MAY_BE_CONVERTED.fullmatch(name):
-        # Spring reads `on` as `[true]` and `010` as `[8]`, which is intended only if the source does so too.
+        # Without quotes, Spring reads the key `on` as `[true]` and `010` as `[8]`. Leave such a key unquoted
+        # only if it is unquoted in the source.
         return written if written.split()[-1:] == [name] else quote(name)  # It can have a tag.
     return name if re.fullmatch(r"\w[\w./-]*(?:\[\d+\][\w./-]*)*", name) else quote(name)
 

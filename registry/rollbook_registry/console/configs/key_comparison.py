@@ -51,7 +51,7 @@ class KeyComparison(NamedTuple):
 
     @property
     def needs_attention(self) -> bool:
-        """Whether more than values differ. Environments are expected to have their own values."""
+        """Whether anything other than values differs. Values are expected to vary by environment."""
         return bool(self.error) or self.total > self.changed
 
 

@@ -413,7 +413,7 @@ class ConfigPages:
         only_old, only_new, unreadable = list[ConfigKey](), list[ConfigKey](), list[ConfigKey]()
 
         def add_unmatched(key: ConfigKey, other: str, missing: list[ConfigKey]) -> None:
-            # Only the permission decides, so the page does not reveal whether a counterpart exists.
+            # Check only the permission, so that the page does not reveal whether a counterpart exists.
             is_known = self._center.access.can_read(request.viewer, key._replace(namespace=other))
             (missing if is_known else unreadable).append(key)
 

@@ -1,7 +1,7 @@
 """Keeps search terms, which can be passwords, out of URLs and therefore out of access logs.
 
-The URL of the results names an entry in a short-lived cookie. Unlike the response to a POST, that page can be
-reloaded and returned to, on any replica.
+The term is stored in a short-lived cookie, and the URL of the results page only refers to it. Unlike the
+response to a POST, that page works with the browser's reload and back buttons, on any replica.
 """
 
 from __future__ import annotations

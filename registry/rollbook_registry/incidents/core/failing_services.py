@@ -31,7 +31,7 @@ _UNHEALTHY: Final = gettext_noop("it has lost its healthy instances")
 
 
 class FailingService(NamedTuple):
-    """``main_services`` are the services under which the failure and its workloads' rollouts are listed."""
+    """A failing service. Its failure and its workloads' rollouts are listed under ``main_services``."""
 
     failure: Failure
     times: FailureTimes
@@ -41,7 +41,7 @@ class FailingService(NamedTuple):
 def find_failing_services(
     registry: Registry, report: WorkloadReport, only: ServiceKey | None
 ) -> Steps[list[FailingService]]:
-    """Return all failing services, newest first, or check ``only`` one."""
+    """Return the failing services, newest first. If ``only`` is given, check just that service."""
     workloads: dict[ServiceKey, list[FailingWorkload]] = {}
     for workload in report.failing:
         for key in workload.services:

@@ -1,4 +1,4 @@
-"""Chooses the suspect in the history of a configuration or a workload, its remedy, and its rank."""
+"""Finds suspects in the histories of configurations and workloads, chooses remedies, and ranks suspects."""
 
 from __future__ import annotations
 
@@ -77,7 +77,8 @@ def choose_version(
         for record, previous in itertools.zip_longest(versions, versions[1:])
         if reached[0] <= record.changed_at <= reached[1]
         and times.covers(record.changed_at)
-        # Skip a publish of the same content, and a first version with which a pod has since become ready.
+        # Skip a publish that left the content unchanged. Also skip the first version if a pod has become
+        # ready since it was published.
         and (previous.md5 != record.md5 if previous else record.changed_at > times.ready_at)
     ]
     suspect = next((each for each in changes if each.changed_at <= times.since), None)
@@ -91,12 +92,12 @@ def choose_version(
     if _is_abandoned(suspect, versions):
         return SuspectVersion(suspect, is_undone=True)
     if _is_rollback(suspect, versions) and not is_broken(suspect):
-        # Offer no remedy, because it would restore content that someone has rolled back. If a pod has become
-        # ready since, the rollback was a successful fix.
+        # The suspect is itself a rollback. Offer no remedy, because undoing it would restore the content that
+        # someone rejected. If a pod has become ready since, the rollback worked and is not a suspect.
         return SuspectVersion(suspect) if suspect.changed_at > times.ready_at else None
 
-    # A pod that fails while it is running has worked with the previous version. If pods cannot start, any
-    # version since the last successful start may be at fault, so go back past all the recent ones.
+    # If a running pod fails, the previous version is known to work. If pods cannot start, any version since
+    # the last successful start may be at fault, so the rollback skips all such recent versions.
     tested_at = math.inf
     if times.is_untested(suspect.changed_at):
         tested_at = max(times.ready_at, suspect.changed_at - SUSPECT_SECONDS)

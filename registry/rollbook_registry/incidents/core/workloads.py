@@ -37,7 +37,7 @@ _RESOLUTION: Final = 1.0
 
 @dataclasses.dataclass(slots=True)
 class _Revision:
-    """``has_worked`` is whether the revision had a healthy pod when it was last the current one."""
+    """A revision of a workload. ``has_worked`` is true if it had a healthy pod when it was last current."""
 
     sample: PodDetails
     at: float
@@ -63,7 +63,7 @@ class _Workload:
 
 @dataclasses.dataclass(slots=True)
 class _Event:
-    """An event is described only when it is read, because its services and image IDs are learned later."""
+    """A raw event. Its services and image IDs become known later, so it is described only when read."""
 
     at: float
     action: str
@@ -74,7 +74,10 @@ class _Event:
 
 
 def list_main_services(services: tuple[ServiceKey, ...]) -> tuple[ServiceKey, ...]:
-    """Omit the interfaces of a Dubbo application, whose names contain colons, so that it is listed once."""
+    """Return the services under which a workload is listed.
+
+    Dubbo interfaces, whose names contain colons, are omitted so that a Dubbo application is listed once.
+    """
     return tuple(key for key in services if ":" not in key.name)[:_MAX_MAIN_SERVICES] or services[:1]
 
 
@@ -137,8 +140,8 @@ class WorkloadTracker:
         oldest: dict[str, PodDetails] = {}
         for _, details in sorted(pods, key=lambda each: each[1].created_at):
             oldest.setdefault(details.revision, details)
-        # A rollout begins when a revision gets its first pod. The newest pod is no guide, because the old
-        # revision still replaces its pods while a rollout is stuck.
+        # A rollout begins when a revision's first pod appears. The newest pod does not identify the current
+        # revision, because the old revision still replaces its pods while a rollout is stuck.
         for revision, details in oldest.items():
             at = details.created_at + _RESOLUTION
             if revision not in workload.present and (

@@ -1,4 +1,4 @@
-"""The instances of a service that only callers on their own machine receive."""
+"""A service's private instances, which are sent only to callers on the same machine."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class PrivateInstances:
         return (each for at_key in self.by_key.values() for each in at_key)
 
     def replace_instances(self, key: InstanceKey, new: list[PrivateInstance]) -> list[PrivateInstance]:
-        """Replace the instances that have a key, and return the previous ones."""
+        """Replace the instances stored under a key, and return the previous instances."""
         old = self.by_key.pop(key, [])
         self.count += len(new) - len(old)
         for address in {address for each in old for address in each.machine}:

@@ -77,7 +77,7 @@ class SharedNetworks:
             return None
         source = registrant.rpartition(" ")[2]
         client = identify_machine(reported_ip or entry.ip, source=source)
-        # The registry does not resolve host names, so it judges them by the address of their client.
+        # The registry does not resolve host names. If the entry has one, use the client's address instead.
         location = entry.ip if _parse_address(entry.ip) else next(iter(client), source)
         if not self._is_outside(namespace, location):
             return None

@@ -1,4 +1,4 @@
-"""Doubtful replacements, secrets in URLs, and comparisons that must not mislead."""
+"""Tests that risky replacements are flagged, secrets stay out of URLs, and comparisons do not mislead."""
 
 from __future__ import annotations
 

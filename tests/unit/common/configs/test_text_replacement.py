@@ -1,4 +1,4 @@
-"""The replacements that stop unless the user insists."""
+"""Tests which replacements require the user's confirmation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which version of a configuration is the suspect, and which version is the way back."""
+"""Tests which version of a configuration is the suspect, and which version to roll back to."""
 
 from __future__ import annotations
 
