@@ -699,7 +699,7 @@ def test_shared_networks_are_validated_and_passed_to_the_registry_only_if_set(ob
     found = objects({"registry": {"sharedNetworks": {"a": ["10.0.0.0/8", "fd00::/8"], "b": ["10.1.0.0/16"]}}})
     flags = flags_of(found, "StatefulSet/rollbook-registry")
     assert flags["--shared-networks"] == "a=10.0.0.0/8,a=fd00::/8,b=10.1.0.0/16"
-    for networks in ("10.0.0.0/8", [], ["10.0.0.0/33"]):
+    for networks in ("10.0.0.0/8", [], ["10.0.0.0/33"], ["10.244.0.0"], ["fd00::"]):
         assert "sharedNetworks" in render({"registry": {"sharedNetworks": {"a": networks}}}).stderr
 
 

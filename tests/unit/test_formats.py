@@ -120,6 +120,22 @@ def test_online_undoes_an_offline_override_written_by_any_version(fields, restor
     assert (online.enabled, online.reason, online.made_by, online.weight) == (*restored, 3.0)
 
 
+@pytest.mark.parametrize("machine", [None, (), ("192.0.2.5", "fd01::1")])
+def test_private_to_is_stored_and_replicated_but_not_digested(machine):
+    # An empty tuple means private to an unidentified machine, so it must stay distinct from None.
+    shared = format_samples.RECORDS[1]
+    record = msgspec.structs.replace(shared, private_to=machine)
+    added = {} if machine is None else {"private_to": machine}
+    assert msgspec.to_builtins(record) == msgspec.to_builtins(shared) | added
+    write = msgspec.structs.replace(format_samples.WRITE, put=[record])
+    snapshot = b"".join(snapshot_format.encode_snapshot(HEADER, leases=[(1, write)], pods=PODS))
+    assert snapshot_format.decode_snapshot(snapshot) == (HEADER, [(1, write)], PODS)
+    message = messages.LeaseChanges(boot="b00t", seq=1, writes=[write])
+    assert messages.decode_peer_message(messages.encode_peer_message(message)) == message
+    encode = digest_encoding.make_digest_encoder(digest_encoding.DIGESTED_FIELDS)
+    assert encode(record) == encode(shared)
+
+
 def test_stored_registrant_of_an_entry_names_its_pod():
     entry = {"service": "orders", "ip": "10.0.0.7", "port": 80}
     stored = {"entry": entry, "order": 1, "since": 1, "registrant": "pod:1f 10.0.0.7"}

@@ -42,7 +42,11 @@ if TYPE_CHECKING:
 @click.argument("patterns", metavar="[DATAID]...", nargs=-1)
 @click.option("--all-namespaces", "-A", is_flag=True, help="Replace in all Rollbook namespaces.")
 @click.option("--yes", "-y", is_flag=True, help="Publish without asking for confirmation.")
-@click.option("--force", is_flag=True, help="Publish despite warnings about syntax, keys or numbers.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Publish even if the replacement breaks the syntax, renames a key, or changes part of a number.",
+)
 @dry_run_option
 @note_option
 async def replace_in_configs(

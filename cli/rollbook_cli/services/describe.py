@@ -160,6 +160,8 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
     key = ServiceKey(found["namespace"], found["group"], found["service"])
     count = ServiceCount.from_instances(key, instances)
     state = format_service_state(count.healthy, count.instances, count.offline)
+    if "private" in found and not instances:
+        state = "no shared instances"
     failure = found.get("suspects", Suspects()).failure
     if failure:
         state = f"failing since {format_time(failure.since)} UTC: {failure.because}"

@@ -23,7 +23,12 @@ from rollbook.model.traffic_split import REMAINDER, divide_traffic
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.services.explain_and_events import format_override
-from rollbook_cli.services.fetching import fetch_memberships, fetch_overrides, get_service_key
+from rollbook_cli.services.fetching import (
+    fetch_memberships,
+    fetch_overrides,
+    fetch_private_instances,
+    get_service_key,
+)
 from rollbook_cli.services.instance_selection import find_current_keys
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_common.api.cluster_view import ClusterView
@@ -175,6 +180,9 @@ async def warn_if_still_without_traffic(api: ApiClient, service: str, keys: Coll
     async with _optional_check("whether the instance is enabled"):
         listed = await api.fetch_json(service_url_path(service), ServiceList)
         enabled = {str(instance.key): instance.enabled for instance in listed.instances}
+        if any(key not in enabled for key in keys):
+            for each in (await fetch_private_instances(api, service)).instances:
+                enabled.setdefault(each.instance.key, each.instance.enabled)
         for key in keys:
             if key not in enabled:
                 _warn(

@@ -41,9 +41,11 @@ class OutageReport(msgspec.Struct, kw_only=True):
     outages, because some frameworks routinely subscribe to names that do not exist. `settled` is false
     during the initial sync after a restart, when missing instances do not count as an outage yet.
     `only_private` lists the services that have subscribers but only private instances, if there are any.
+    `shared_network_namespaces` lists the namespaces in `--shared-networks`, if you can read all services.
     """
 
     outages: list[Outage] = []
     unregistered: list[SubscribedService] = []
     settled: bool = True
     only_private: list[SubscribedService] | msgspec.UnsetType = msgspec.UNSET
+    shared_network_namespaces: list[str] | msgspec.UnsetType = msgspec.UNSET

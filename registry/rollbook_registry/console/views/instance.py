@@ -36,6 +36,7 @@ class InstanceView(NamedTuple):
     publisher: Publisher | None
     overridden_by: str
     verdict: str
+    privacy: str
     tone: str
     events: list[EventGroup]
     removal: PastEvent | None
@@ -70,6 +71,7 @@ def build_instance_view(
         else None,
         overridden_by=overridden_by,
         verdict=_summarize(explanation, overridden_by),
+        privacy=translate(explanation.privacy) if explanation.privacy else "",
         tone="bad" if instance is None or not instance.healthy else "good" if instance.enabled else "warn",
         events=group_events(events, MAX_EVENTS),
         removal=next(removals, None),

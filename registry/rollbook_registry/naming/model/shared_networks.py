@@ -50,13 +50,15 @@ class SharedNetworks:
 
     def __init__(self, items: Iterable[str] = ()) -> None:
         self.by_namespace: dict[str, list[ipaddress.IPv4Network | ipaddress.IPv6Network]] = {}
+        accepted = "NAMESPACE=CIDR with a prefix length and no host bits set, such as test=10.244.0.0/16"
         for item in items:
             namespace, _, network = (part.strip() for part in item.partition("="))
+            if "/" not in network:  # ip_network() would read it as a network of one address
+                raise bad_value("--shared-networks", item, accepted)
             try:
                 networks = self.by_namespace.setdefault(check_namespace(namespace), [])
                 networks.append(ipaddress.ip_network(network))
             except (Problem, ValueError):
-                accepted = "NAMESPACE=CIDR with no host bits set, such as test=10.244.0.0/16"
                 raise bad_value("--shared-networks", item, accepted) from None
 
     def _is_outside(self, namespace: str, ip: str) -> bool:

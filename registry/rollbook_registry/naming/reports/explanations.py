@@ -44,11 +44,13 @@ class Explanation(NamedTuple):
     Attributes:
         reasons: The parts of ``response.because``. For a listed instance, the first one is about liveness.
         entry_reasons: The ``because`` of each of ``response.entries``.
+        privacy: The reason that says to which machine the instance is private, if it is private.
     """
 
     response: InstanceExplanation
     reasons: list[str | Phrase]
     entry_reasons: list[Phrase]
+    privacy: Phrase | None
 
 
 def explain_with_reasons(
@@ -72,6 +74,7 @@ def explain_with_reasons(
     if pod_rule is PodRule.DUPLICATE and listed is None:
         decisions = [MergeDecision(d.lease_entry, MergeRule.EQUAL) for d in decisions]
     listed_first = sorted(decisions, key=lambda d: d.instance is None)
+    privacy = None
     if listed is None:
         state, reasons = "not listed", _list_reasons_for_absence(ref, decisions, pod, events)
         if pod_reason is not None:
@@ -81,7 +84,8 @@ def explain_with_reasons(
         state = "healthy" if listed.healthy else "unhealthy"
         reasons = _list_reasons_for_state(ref, listed, decisions, overridden_by, pod_reason)
         if group is not None and not group.listed:
-            reasons.append(_describe_privacy(catalog, ref))
+            privacy = _describe_privacy(catalog, ref)
+            reasons.append(privacy)
     response = InstanceExplanation(
         instance=listed,
         because=f"it is {state}: {'; '.join(map(str, reasons))}",
@@ -93,7 +97,7 @@ def explain_with_reasons(
             enabled=override.enabled, weight=override.weight, reason=override.reason, at=override.at
         ),
     )
-    return Explanation(response, reasons, [_describe_decision(d) for d in listed_first])
+    return Explanation(response, reasons, [_describe_decision(d) for d in listed_first], privacy)
 
 
 def _describe_privacy(catalog: Catalog, ref: EntryRef) -> Phrase:

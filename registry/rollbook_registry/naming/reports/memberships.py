@@ -92,6 +92,11 @@ def list_memberships(catalog: Catalog, selection: Selection, can_read: ServiceFi
         ref = instance_ref(one.service, one.instance)
         found[ref] = _make_membership(ref, one.instance, catalog.find_override(ref))
         yield
+    for ref in list(catalog.groups.private_endpoints):
+        if ref.port != NO_PORT and selection.contains(ref.ip, ref.port, ref.owner):
+            for private in catalog.services.find_private(ref.service_key, ref.key):
+                found.setdefault(ref, _make_membership(ref, private.instance, catalog.find_override(ref)))
+        yield
     # Include unregistered instances that are offline, so that `online` also works while an application
     # restarts.
     for ref, override in catalog.durable_records.overrides.copy().items():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.catalog import ORDERS
@@ -11,10 +13,12 @@ from rollbook_common.api.private_instances import MISSING_NETWORK_ADVICE
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("capture_logs")]
 
+NETWORKS = tuple(f"{name}=10.0.0.0/8" for name in ("public", "staging", "typo", "ns-7", "used"))
+
 
 @pytest.fixture
 async def registry(start):
-    return await start(shared_networks=("public=10.0.0.0/8",), nacos_grpc=True, grpc_port=0, expiry_tick=0.01)
+    return await start(shared_networks=NETWORKS, nacos_grpc=True, grpc_port=0, expiry_tick=0.01)
 
 
 async def test_private_instances_are_shown_and_can_be_taken_offline(registry, run):
@@ -24,6 +28,7 @@ async def test_private_instances_are_shown_and_can_be_taken_offline(registry, ru
             _, output = await run(command, "orders")
             assert "private to 192.0.2.1, 192.0.2.9" in output
             assert MISSING_NETWORK_ADVICE not in output
+        assert "State:      no shared instances" in (await run("describe", "orders"))[1]
         await laptop.subscribe()
         await until(lambda: registry.core.outages.may_lack_network(ORDERS))
         doctor = ("doctor", "--session-port", str(registry.server.session_port))
@@ -36,3 +41,32 @@ async def test_private_instances_are_shown_and_can_be_taken_offline(registry, ru
         code, output = await run("offline", "orders", "192.0.2.1:80")
         assert code == 0, output
         assert "offline, private to" in (await run("describe", "orders"))[1]
+
+
+async def test_doctor_warns_about_shared_networks_of_an_unknown_namespace(registry, run):
+    await registry.request("PUT", "/namespaces/ns-7", json={"title": "Staging"})
+    await registry.request(
+        "POST", "/services/db/instances?namespace=used", json={"ip": "10.0.0.1", "port": 1}
+    )
+    _, output = await run("doctor", "--session-port", str(registry.server.session_port))
+    output = " ".join(output.split())
+    assert re.findall(r"namespace (\S+) does not exist and is unused", output) == ["staging", "typo"]
+    assert re.findall(r"(\S+) is a title, so use the ID (\S+)", output) == [("staging", "ns-7")]
+
+
+@pytest.mark.parametrize("address", ["192.0.2.1", "192.0.2.1:80"])
+async def test_private_instances_go_offline_and_online_in_all_services(registry, run, address):
+    async with connected(registry.server.grpc_port, client_ip="192.0.2.1") as laptop:
+        for service, ip in [("orders", "192.0.2.1"), ("stock", "192.0.2.1"), ("other", "192.0.2.2")]:
+            await laptop.register(80, service=service, ip=ip)
+        registry.core.subscriptions.end_initial_sync()
+        for command, state in [("offline", "offline"), ("online", "healthy")]:
+            code, output = await run(command, "--all-services", address)
+            assert code == 0, output
+            assert "Warning" not in output
+            for service, expected in [("orders", state), ("stock", state), ("other", "healthy")]:
+                assert f"{expected}, private to" in (await run("describe", service))[1]
+            page = await registry.text(
+                "/console/services/public/DEFAULT_GROUP/orders/instances/192.0.2.1:80:DEFAULT"
+            )
+            assert page.count("is private to 192.0.2.1") == 1

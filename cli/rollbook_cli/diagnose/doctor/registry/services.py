@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.net.http_client import make_scope_query, service_url_path
+from rollbook_cli.admin.namespaces import fetch_namespaces
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.diagnose.doctor.findings import MAX_LISTED, Finding, describe_silent_replicas
 from rollbook_common.api.failures import POD_PROBLEMS, Failure, FailureReport
@@ -49,6 +51,23 @@ async def check_outages(api: ApiClient) -> AsyncIterator[Finding]:
         names = ", ".join(str(service.key) for service in report.unregistered[:MAX_LISTED])
         advice = "If clients need these services, check that they are running and that the names match."
         yield Finding("warning", "subscriptions", f"subscribed to but not registered: {names}", advice)
+    async for finding in _check_shared_networks(api, report.shared_network_namespaces or []):
+        yield finding
+
+
+async def _check_shared_networks(api: ApiClient, listed: list[str]) -> AsyncIterator[Finding]:
+    if not listed:
+        return
+    try:
+        titles = {n.namespace: n.record.title if n.record else "" for n in await fetch_namespaces(api)}
+    except click.ClickException as error:
+        yield Finding("warning", "shared networks", f"could not be checked: {error.message}")
+        return
+    for name in sorted(set(listed) - {DEFAULT_NAMESPACE, *titles}):
+        advice = "Check its ID in --shared-networks (registry.sharedNetworks in the chart)."
+        if ids := [id_ for id_, title in titles.items() if title.casefold() == name.casefold()]:
+            advice += f" {name} is a title, so use the ID {' or '.join(ids)} instead."
+        yield Finding("warning", "shared networks", f"namespace {name} does not exist and is unused", advice)
 
 
 async def _fetch_failures(api: ApiClient) -> FailureReport:

@@ -14,6 +14,7 @@ from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Ro
 from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.api.http.serving.service_access import find_service_filter
 from rollbook_registry.auth.audit import note_effect
+from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
@@ -58,11 +59,13 @@ class OutagesApi:
         """
         outages, can_read = self._registry.outages, await find_service_filter(request)
         namespace = values[parameters.NAMESPACE_FILTER] or ""
+        with_networks = self._registry.catalog.shared_networks.by_namespace if can_read is any_service else ()
         return make_json_response(
             OutageReport(
                 outages=outages.list_outages(can_read, namespace),
                 unregistered=outages.list_unregistered(can_read, namespace),
                 only_private=outages.list_only_private(can_read, namespace) or msgspec.UNSET,
+                shared_network_namespaces=sorted(with_networks) or msgspec.UNSET,
                 settled=self._registry.subscriptions.initial_sync_complete,
             )
         )

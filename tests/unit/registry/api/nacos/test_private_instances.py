@@ -80,7 +80,10 @@ def test_the_machine_of_a_registration(fields, reported, registrant, expected):
     assert SharedNetworks(NETWORKS).find_private_machine(an_entry(**fields), registrant, reported) == expected
 
 
-@pytest.mark.parametrize("item", ["10.0.0.0/8", "test=", "=10.0.0.0/8", "a b=::/0", "test=10.0.0.1/8"])
+@pytest.mark.parametrize(
+    "item",
+    ["10.0.0.0/8", "test=", "=10.0.0.0/8", "a b=::/0", "test=10.0.0.1/8", "test=10.244.0.0", "test=fd00::"],
+)
 def test_an_invalid_setting_is_rejected(item):
     with pytest.raises(Problem, match=r"--shared-networks.*NAMESPACE=CIDR"):
         RegistrySettings(shared_networks=(item,))
@@ -117,6 +120,21 @@ async def test_a_private_instance_that_cannot_serve_leaves_the_shared_list(regis
     await laptop.register(port, ip=WIFI, **fields)
     assert registry.catalog.services.private_count == 1
     assert await query(laptop) == [1]
+
+
+async def test_a_provider_known_only_by_its_vpn_address_needs_callers_to_report_it(registry):
+    instance = LAPTOP | {"ip": VPN}
+    await Nacos(registry).ok("POST", "/ns/instance", **instance)
+    assert [await look_up(registry, ip) for ip in (WIFI, VPN)] == [[1], [2]]
+    assert (await Nacos(registry).ok("GET", "/ns/instance", **instance))["ip"] == VPN
+
+
+async def test_prometheus_discovery_omits_private_instances(registry):
+    await Nacos(registry).ok("POST", "/ns/instance", **LAPTOP)
+    registry.core.subscriptions.end_initial_sync()
+    for path in ("/prometheus/sd", "/nacos/prometheus"):
+        groups = msgspec.json.decode(await registry.text(path))
+        assert [group["targets"] for group in groups] == [["10.0.0.1:1"]]
 
 
 async def test_two_laptops_can_register_the_same_docker_address(registry, join):
@@ -245,3 +263,14 @@ async def test_replicas_agree_even_if_one_restarts_without_the_setting(tmp_path,
         assert ports(await gateway.pushed()) == [1]
         await provider.close()
         await gateway.close()
+
+
+async def test_a_native_subscription_omits_private_instances(registry):
+    await Nacos(registry).ok("POST", "/ns/instance", **LAPTOP)
+    orders = await (await registry.client()).subscribe("orders")
+    assert [each.port for each in orders.instances] == [1]
+    await Nacos(registry).ok("POST", "/ns/instance", **LAPTOP | {"port": 3})
+    await Nacos(registry).ok("POST", "/ns/instance", **SHARED | {"port": 4})
+    await until(lambda: any(each.port == 4 for each in orders.instances))
+    assert sorted(each.port for each in orders.instances) == [1, 4]
+    assert registry.catalog.services.private_count == 2
