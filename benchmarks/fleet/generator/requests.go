@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"log"
 	"strings"
 	"sync"
@@ -28,6 +29,9 @@ var operations = map[string]func(c *connection, n int) error{
 		// Checking every list would make the generator the bottleneck, so skip a list that has not changed.
 		if err != nil || (c.checkedList != nil && bytes.Equal(response, c.checkedList)) {
 			return err
+		}
+		if hosts := bytes.Count(response, []byte(`"healthy":`)); hosts != podsPerApplication {
+			return fmt.Errorf("the list has %d instances instead of %d", hosts, podsPerApplication)
 		}
 		if err = checkList(response, 0); err == nil {
 			c.checkedList = response
@@ -76,6 +80,14 @@ func prepareRequests(name string) func(time.Duration) {
 					return
 				}
 				count("responses", 1)
+			}
+		})
+		// The servers are suspended between rounds. After such a stall, Rollbook keeps the instances of clients
+		// that disconnect, which would make the lists of later rounds longer.
+		forEachPod(func(p *pod) {
+			leave := applicationService(p.application()).change("deregister", p, springMetadata)
+			if _, err := connections[p.number].call(leave); err != nil {
+				countError("failed_requests", err)
 			}
 		})
 	}

@@ -31,7 +31,7 @@ class Payload(msgspec.Struct, frozen=True):
     Attributes:
         type: The Java class name of the message, such as ``InstanceRequest``.
         body: The message, encoded as JSON.
-        client_ip: The address that the client reports for itself. The Go client leaves it empty.
+        client_ip: The address that the client reports for itself. It can be empty.
     """
 
     type: str
