@@ -27,7 +27,7 @@ from benchmarks.fleet import disruptions, load
 from benchmarks.fleet.installation import SETUPS, open_installation
 from benchmarks.fleet.restart import restart_server
 from benchmarks.fleet.stateful_set import REPLICAS, open_stateful_set
-from benchmarks.harness import machine, network, process
+from benchmarks.harness import etcd, machine, network, process
 from benchmarks.harness.report import number
 from benchmarks.peers.servers import install_r_nacos
 from rollbook_common.program.system_resources import raise_descriptor_limit
@@ -203,6 +203,8 @@ def main() -> None:
     given = _parse()
     if not given.network_is_private:
         load.build_generator()
+        if given.replicated:
+            etcd.program()  # Building it needs the network.
         needs_r_nacos = "r-nacos" in given.setups and given.r_nacos is None
         more = ["--r-nacos", str(install_r_nacos())] if needs_r_nacos else []
         network.enter_private_network("benchmarks.fleet", *more)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import time
 from typing import TYPE_CHECKING, Final
 
 from benchmarks.fleet.installation import Probes
 from benchmarks.fleet.stateful_set import REPLICAS
+from benchmarks.harness.process import ROOT
 
 if TYPE_CHECKING:
     from benchmarks.fleet.load import Generator
@@ -16,6 +18,7 @@ if TYPE_CHECKING:
 ROLLING_RESTART: Final = "rolling-restart"
 REPLICA_LOSS: Final = "replica-loss"
 EVENTS: Final = (ROLLING_RESTART, REPLICA_LOSS)
+LOGS: Final = ROOT / "build" / "benchmarks" / "fleet-logs"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -96,6 +99,10 @@ async def disrupt(event: str, replicas: StatefulSet, fleet: Generator, *, patien
 
     probes, replicas.probes = replicas.probes, Probes()
     logged = replicas.take_log_events()
+    LOGS.mkdir(parents=True, exist_ok=True)
+    (LOGS / f"{time.strftime('%Y%m%dT%H%M%S')}-{event}.jsonl").write_text("\n".join(map(json.dumps, logged)))
+    if added["incomplete_lists"]:
+        print(f"  {fleet.last_incomplete_list}", flush=True)
     names = [each["event"] for each in logged]
     pauses = [each["seconds"] for each in logged if each["event"] == "loop_held"]
     # Whenever a replica stops, both of its peers are expected to log `peer_lost`.

@@ -71,7 +71,7 @@ class Generator:
         self._process = process
         self._turn = asyncio.Lock()
         self.counters: collections.Counter[str] = collections.Counter()
-        self.last_error = ""
+        self.last_error = self.last_incomplete_list = ""
 
     @property
     def cpu_seconds(self) -> float:
@@ -88,6 +88,7 @@ class Generator:
             raise RuntimeError(f"the load generator exited during the command {command!r}")
         status = json.loads(line)
         self.counters, self.last_error = collections.Counter(status["counters"]), status["last_error"]
+        self.last_incomplete_list = status["last_incomplete_list"]
         return self.counters
 
     async def wait_until_ready(self, seconds: float) -> bool:

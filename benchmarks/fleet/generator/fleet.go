@@ -107,8 +107,9 @@ func checkList(body []byte, application int) error {
 	healthy := bytes.Count(body, []byte(`"healthy":true`))
 	enabled := bytes.Count(body, []byte(`"enabled":true`))
 	if present != 1<<podsPerApplication-1 || healthy != hosts || enabled != hosts {
-		return fmt.Errorf("a list of application %d has %d instances, of which %d are healthy and %d are enabled",
-			application, hosts, healthy, enabled)
+		return fmt.Errorf("a list of application %d has %d instances, of which %d are healthy and %d are enabled; "+
+			"at %s, the bitmap of its listed pods was %010b",
+			application, hosts, healthy, enabled, time.Now().UTC().Format(time.TimeOnly), present)
 	}
 	return nil
 }

@@ -71,11 +71,18 @@ func countError(name string, err error) {
 	defer status.Unlock()
 	status.counters[name]++
 	status.lastError = err.Error()
+	if name == "incomplete_lists" {
+		lastIncompleteList = status.lastError
+	}
 }
+
+// lastIncompleteList is protected by the lock of status.
+var lastIncompleteList string
 
 func printStatus() {
 	status.Lock()
 	report := map[string]any{"counters": maps.Clone(status.counters), "last_error": status.lastError}
+	report["last_incomplete_list"] = lastIncompleteList
 	status.Unlock()
 	check(json.NewEncoder(os.Stdout).Encode(report))
 }
