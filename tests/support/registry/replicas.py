@@ -13,6 +13,7 @@ from tests.support.timeouts import TIMEOUT, until
 
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.runtime.availability import OutOfService
 
 FAST = {
     "peer_ping": 0.1,
@@ -40,6 +41,15 @@ class InProcessReplica(Registry):
     @property
     def distro(self):
         return self.server.replication._protocol
+
+    async def wait_until_started(self):
+        """Wait until the replica no longer rejects requests because it is starting.
+
+        Replication becomes ready a little earlier. The replica then opens its gRPC port, and responds to
+        clients with 503 until that port is open.
+        """
+        await self.replication.ready.wait()
+        await until(lambda: OutOfService.STARTING not in self.server.availability)
 
     async def stop(self):
         await self.life.aclose()
@@ -118,7 +128,7 @@ class Replicas:
         numbers = ordinals or range(self.count)
         started = [await self.start(n, **settings) for n in numbers]
         for replica in started:
-            await replica.replication.ready.wait()
+            await replica.wait_until_started()
 
         def see_each_other_serving():
             members = [m for replica in started for m in replica.replication.describe_cluster().members]

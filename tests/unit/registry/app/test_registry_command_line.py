@@ -333,7 +333,7 @@ async def test_replicas_are_shown_side_by_side(tmp_path):
     async with replicas(tmp_path, peers=peers, http_port=port, session_port=sessions) as cluster:
         three = [await cluster.start(n, host=host) for n, host in enumerate(hosts)]
         for replica in three:
-            await replica.replication.ready.wait()
+            await replica.wait_until_started()
         three[2].url = f"http://{hosts[2]}:{port}"
         assert (await three[2].request("POST", INSTANCES, json=BODY))[0] == 201
         await cluster.wait_for_convergence()

@@ -169,7 +169,7 @@ async def test_replica_without_a_catalog_reports_that_it_is_not_ready(cluster):
         await alone.open_raw_session()
     await until(lambda: alone.replication.readiness().reason.value == "no_majority")
     two = await cluster.ready(1)
-    await alone.replication.ready.wait()
+    await alone.wait_until_started()
     assert await alone.text("/readyz") == "ok\n"
     assert {r.replication.readiness().reason.value for r in (alone, *two)} <= {"all_bookless", "from_peer"}
 
@@ -563,5 +563,5 @@ async def test_a_replica_that_stops_during_bootstrap_keeps_its_old_snapshot(tmp_
         early.server.snapshots.mark_changed()
         await early.stop()
         again = await all_.start(0)
-        await again.replication.ready.wait()
+        await again.wait_until_started()
         assert again.ports() == [80]

@@ -39,7 +39,7 @@ async def wait_until_connected(*pair):
 async def test_replicas_with_the_secret_accept_any_certificate(cluster, tmp_path):
     pair = [await cluster.start(n, **certificate(tmp_path, f"of-{n}")) for n in range(2)]
     for replica in pair:
-        await replica.replication.ready.wait()
+        await replica.wait_until_started()
     await wait_until_connected(*pair)
     assert plaintext_count(pair[0]) == 0
 
@@ -58,7 +58,7 @@ async def test_replicas_switch_to_tls_one_by_one_without_losing_connection(clust
         for ordinal in (1, 0):
             await pair[ordinal].stop()
             pair[ordinal] = await cluster.start(ordinal, **settings)
-            await pair[ordinal].replication.ready.wait()
+            await pair[ordinal].wait_until_started()
             await wait_until_connected(*pair)
     assert plaintext_count(pair[0]) == 0
 
