@@ -43,7 +43,11 @@ log = structlog.get_logger("rollbook.configs")
 
 MAX_PAST_VERSIONS: Final = 10
 MAX_PAST_SECONDS: Final = 7 * 86_400.0
-"""A version that was replaced before it could be checked, as after a restart, is checked only if recent."""
+"""The maximum age of a past version that the background check parses.
+
+Past versions need a check after a restart, or if they were replaced before the check reached them. The
+current version is checked regardless of its age.
+"""
 MAX_SEARCHED_VERSIONS: Final = 100
 """How far back to search for a version that parses."""
 MAX_INLINE_BYTES: Final = 2048

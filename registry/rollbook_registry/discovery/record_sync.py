@@ -84,7 +84,10 @@ class RecordSync:
             self._start_override_cleanup()
 
     def _note_split_change(self, service: ServiceKey, settings: ServiceSettings | None) -> None:
-        """Note whether a change affects the split. The old settings are gone when its event is recorded."""
+        """Remember whether a change to a service's settings sets or clears its traffic split.
+
+        The change's event is recorded later, when the old settings are no longer available for comparison.
+        """
         old = self._registry.catalog.durable_records.service_settings.get(service)
         before, after = (
             each.balancing.split if each and each.balancing else None for each in (old, settings)

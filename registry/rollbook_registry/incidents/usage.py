@@ -80,7 +80,8 @@ class ServiceUsage:
         self._recent.update(keys)
         for key in keys:
             listeners = self._configs.subscriptions.listeners_of(key)
-            # An old change is only being loaded from the store.
+            # Loading a configuration from the store also calls this method. Skip an old change, because it is
+            # not reaching the listeners now.
             if listeners and (changed_at := self._find_change_time(key)) >= time.time() - SUSPECT_SECONDS:
                 first, earlier = self._pending.get(key) or (changed_at, [])
                 self._pending[key] = first, list(dict.fromkeys(earlier + listeners))
@@ -254,5 +255,7 @@ def _find_services(lookup: ClientServices, listener: ConfigListener, *data_ids: 
         if found := lookup.find_services(ClientOrigin(ip, pod, process.lease), names, if_unsure=True):
             return found
         if lookup.has_private_instances(ip):
-            break  # A laptop's source address can be that of a node or a proxy with unrelated services.
+            # An address with private instances belongs to a laptop. Do not fall back to the address that the
+            # laptop connects from, which can be a node or a proxy with unrelated services.
+            break
     return set()

@@ -105,7 +105,9 @@ def _check_files(nacos: environment.NacosEnvironment, settings: StandaloneSettin
 
 def _run(nacos: environment.NacosEnvironment, username: str, settings: StandaloneSettings) -> None:
     if port_file := os.environ.get("HEALTHCHECK_PORT_FILE"):
-        with contextlib.suppress(OSError):  # The image's health check then falls back to the variables.
+        # The image's health check reads the port from this file. If the file cannot be written, the health
+        # check uses the port from the environment variables instead.
+        with contextlib.suppress(OSError):
             Path(port_file).write_text(str(settings.http_port), "ascii")
     with _exit_on_error():
         password = environment.choose_password(nacos, settings)

@@ -58,7 +58,8 @@ class NacosEnvironment:
         """Return the properties that have one of these names, in descending order of precedence."""
         keys = list(map(normalize, names))
         found = [each for each in self.properties if each.key in keys]
-        # In Nacos, this variable only fills a placeholder in the image's own application.properties.
+        # In Nacos, NACOS_APPLICATION_PORT only fills a placeholder in the image's own application.properties.
+        # Any other source of the port overrides it, so it is sorted last.
         return sorted(found, key=lambda each: each.name == "NACOS_APPLICATION_PORT")
 
     def read_port(self, *names: str, default: int) -> int:
@@ -88,7 +89,8 @@ def _find_cluster_request(nacos: NacosEnvironment) -> str:
         return "MODE=cluster"
     if mode == "standalone" or any(parse_switch(each.value) for each in nacos.find("nacos.standalone")):
         return ""
-    # Without MODE, the Nacos image starts as a member of a cluster.
+    # If MODE is not set, the Nacos image starts in cluster mode. Treat this as a request for a cluster only
+    # if the settings specify more than one server.
     lists = nacos.find("NACOS_SERVERS", "nacos.member.list")
     if (path := nacos.home / "conf/cluster.conf").is_file():
         lists.append(Property(str(path), re.sub(r"#.*", "", path.read_text("latin-1"))))

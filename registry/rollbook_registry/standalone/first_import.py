@@ -37,8 +37,9 @@ _EMPTY_STATUS: Final = 3
 def list_mounts(home: Path) -> list[Path]:
     """Return each ``import-NAMESPACE`` that exists, and then ``import``.
 
-    The first source of a configuration takes precedence. A dump comes last, because it can contain
-    placeholders for the files that a project's users copy into one namespace.
+    If several mounts contain the same configuration, the first mount takes precedence. A project's dump in
+    ``import`` can contain placeholders that its users are meant to replace with files in one namespace, so
+    the ``import-NAMESPACE`` mounts that contain those files come first.
     """
     return [*sorted(home.glob("import-*")), *home.glob("import")]
 
@@ -113,7 +114,8 @@ async def _run_cli(source: ImportSource, port: int, namespace: str) -> bool:
     options = [f"--at=127.0.0.1:{port}", f"--namespace={namespace}", "--skip-existing", "--skip-unreadable"]
     options.append(f"--empty-status={_EMPTY_STATUS}")
     if source.path.is_dir():
-        # This flattens a directory that has one folder for each service, instead of one for each group.
+        # Each subfolder normally becomes a group, but some projects have one subfolder for each service. If
+        # the CLI detects that layout, this option makes it import all files into the default group.
         options.append(f"--group={DEFAULT_GROUP}")
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "rollbook_cli", "config", "import", "--yes", *options, str(source.path)),

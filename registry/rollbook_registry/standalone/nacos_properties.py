@@ -56,6 +56,7 @@ def read_properties(environment: Mapping[str, str], home: Path) -> Iterator[Prop
             content = data.decode(detect_encoding(data), "replace").removeprefix(BYTE_ORDER_MARK)
             entries = parse_properties(content)
         except (OSError, ValueError):
-            continue  # If the file exists, a warning says that it is ignored.
+            # The file is missing or unreadable. If it exists, `find_warnings` reports that it is ignored.
+            continue
         for name, text in entries.items():
             yield Property(name, resolve(text), file)

@@ -22,7 +22,9 @@ def find_private_suffixes() -> set[str]:
     }
     if not names or not (public := _read(PUBLIC_SUFFIX_FILE)):
         return set()
-    # The list spells internationalized domains in Unicode, so their "xn--" forms would not be found.
+    # The public suffix list spells internationalized domains in Unicode, so a name such as "xn--p1ai" would
+    # not be found in it and would look safe. Names with a hyphen are therefore skipped. `is_allowed_host`
+    # already accepts those that cannot be top-level domains.
     return {
         f".{name}"
         for name in names

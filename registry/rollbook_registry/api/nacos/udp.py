@@ -54,7 +54,11 @@ _SPRING_FEED: Final = "#spring"
 """Suffix for the cluster filter that identifies a feed, so that Spring callers receive separate packets."""
 
 _MACHINE_SEPARATOR: Final = "#@"
-"""Precedes the caller's address in the feed of a machine that is outside the shared networks."""
+"""Separates a feed's cluster filter from each address of the caller's machine.
+
+A caller outside the shared networks can receive private instances, so its machine needs a separate feed, such
+as ``DEFAULT#@192.168.1.5``.
+"""
 
 _encode: Final = msgspec.json.Encoder().encode
 

@@ -36,7 +36,9 @@ class SearchTerm:
         pasted = _PASTED_KEY.fullmatch(_ITEM_LABEL.sub("", text.strip()))
         name = (pasted["placeholder"] or pasted["name"]).strip(".") if pasted else ""
         if pasted and pasted["value"] and not _COMPOUND_NAME.search(name):
-            name = ""  # Someone who searches for "port: 80" does not want every port.
+            # The term is a one-word key with a value, such as "port: 80". A search for that key would find
+            # every port, so search only for the literal string.
+            name = ""
         # In an environment variable, an underscore can stand for a dot, a hyphen, or a bracket.
         self._is_variable = "_" in name and "." not in name
         parts = _VARIABLE_INDEX.sub("", name).split("_") if self._is_variable else name.split(".")
@@ -50,7 +52,8 @@ class SearchTerm:
         lowercase = content.lower()
         relaxed = lowercase.translate(None, b"-_")
         if len(self._key_parts) == 1:
-            # The search for the string finds a single word, unless the content spells it differently.
+            # The plain string search already finds a one-word key such as `maxActive`. The index is needed
+            # only if the content also contains another spelling, such as `max-active`.
             return relaxed.count(next(iter(self._key_parts))) > lowercase.count(self._text)
         return all(part in relaxed for part in self._key_parts)
 

@@ -31,8 +31,9 @@ class KeyIndex(msgspec.Struct, array_like=True, gc=False):
 
     Attributes:
         names: The relaxed name of each key, with a line feed after it.
-        places: Three numbers for each key: the length of the part of its name that belongs to the enclosing
-            collection, and the start and end of the rest in the normalized text.
+        places: Three numbers for each key. The first is the length of its parent's name, which is 6 for a
+            key ``port`` that is nested under ``server``. The other two are the character offsets at which
+            the key itself starts and ends in the normalized text.
         secrets: The spans of the secrets, in bytes of the normalized text.
     """
 

@@ -71,7 +71,11 @@ async def apply_selected(
     values: FormValues,
     make_call: Callable[[ConfigKey, ConfigRecord], Awaitable[ApiCall]],
 ) -> list[Outcome]:
-    """Change each selected configuration. The result of ``make_call`` must be conditional on the record."""
+    """Change each selected configuration, and return the outcomes.
+
+    ``make_call`` receives the record that was previewed. It must return an API call with a precondition on
+    that record, so that the call fails if the configuration changes in the meantime.
+    """
     selected = {parse_config_name(name): name for name in values.get_flags(TAKE_PREFIX)}
     if not selected:
         raise Problem("bad_value", Phrase("nothing was published because no configurations were selected"))

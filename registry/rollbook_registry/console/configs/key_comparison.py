@@ -76,7 +76,8 @@ async def compare_keys(
             return KeyComparison([], 0, versions, str(error), error.is_source)
         pairs = comparison.differences
         structural = [pair for pair in pairs if pair.change != CHANGED]
-        # Keys that the target lacks come first. Plain list items come last, because they are often hosts.
+        # In a summary, the keys that the target lacks come first. Scalar list items come last, because they
+        # are often host names, which are expected to differ between environments.
         structural.sort(key=lambda pair: (_is_plain_item(pair), pair.change != ADDED))
         listed = structural if is_summary and structural else pairs
         rows = [comparison.show(pair, reveal=reveal) for pair in listed[:limit]]

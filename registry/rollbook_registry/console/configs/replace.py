@@ -82,7 +82,9 @@ class ConfigReplacement:
     def make_pages(self) -> list[Page]:
         return [
             Page("GET", REPLACE_PATH, self.show_form),
-            Page("GET", f"{SEARCH_PATH}/replace", self.show_form),  # receives the cookie with the search term
+            # The browser sends the cookie with the search term only to paths under SEARCH_PATH, so the form
+            # is also served there.
+            Page("GET", f"{SEARCH_PATH}/replace", self.show_form),
             Page("POST", REPLACE_PATH, self.handle_form),
         ]
 
@@ -111,7 +113,7 @@ class ConfigReplacement:
                     view = view._replace(outcomes=outcomes)
             except Problem as problem:
                 view = view._replace(problem=problem)
-            # After publishing, the preview shows what still contains the string.
+            # After a publish, the preview shows the remaining configurations that contain the string.
             if replacement.old and replacement.old != replacement.new:
                 view = await self._add_preview(request, view._replace(digest=digest), replacement)
             return await self._render(request, view)

@@ -9,7 +9,10 @@ from rollbook.model.configs import FORMAL
 from rollbook_common.api.config_delivery import DELIVERED
 
 MAX_ROWS: Final = 100
-"""The number of clients that a page lists individually, in all groups together."""
+"""The approximate number of clients that a page lists individually, divided evenly among the groups.
+
+A group can exceed its share in order to list up to 10 outdated clients.
+"""
 
 
 class ClientGroup(NamedTuple):

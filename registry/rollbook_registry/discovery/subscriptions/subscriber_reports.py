@@ -117,7 +117,11 @@ class SubscriberReporter:
         return sorted(found, key=lambda subscription: subscription.service)[:limit]
 
     def list_dependencies(self, key: ServiceKey) -> list[ServiceKey]:
-        """Return the services that list ``key`` among their callers in `describe_subscribers`."""
+        """Return the services that the service ``key`` calls.
+
+        This is the inverse of `describe_subscribers`, which lists ``key`` as a caller of each of these
+        services.
+        """
         subscribers = {s.subscriber for topic in self._topics.values() for s in topic.subscriptions}
         found = {
             service
@@ -125,7 +129,9 @@ class SubscriberReporter:
             if key in subscriber.list_registered_services()
             for service in subscriber.subscriptions
         }
-        # A UDP subscriber has no connection, so it announces the same address that it registers.
+        # A UDP subscriber has no connection that links its subscriptions to its registrations. It subscribes
+        # with the same address that it registers, so look for subscriptions at the addresses of the service's
+        # instances.
         service = self._get_service(key)
         addresses = (
             {instance.ip for instance in islice(service.instances.values(), _UDP_SAMPLE)} if service else ()

@@ -31,7 +31,12 @@ _UNHEALTHY: Final = gettext_noop("it has lost its healthy instances")
 
 
 class FailingService(NamedTuple):
-    """A failing service. Its failure and its workloads' rollouts are listed under ``main_services``."""
+    """A failing service, with the data that is needed to find its suspects.
+
+    A workload's rollouts are listed only under its main services (see `list_main_services`), which may not
+    include this service. ``main_services`` therefore contains both this service and the main services of its
+    failing workloads.
+    """
 
     failure: Failure
     times: FailureTimes

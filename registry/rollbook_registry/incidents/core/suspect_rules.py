@@ -96,8 +96,10 @@ def choose_version(
         # someone rejected. If a pod has become ready since, the rollback worked and is not a suspect.
         return SuspectVersion(suspect) if suspect.changed_at > times.ready_at else None
 
-    # If a running pod fails, the previous version is known to work. If pods cannot start, any version since
-    # the last successful start may be at fault, so the rollback skips all such recent versions.
+    # Choose the version to roll back to. If the change made running pods fail, the previous version is known
+    # to work. If the failing pods are the first to start since the change, any version that was published
+    # after the last successful start may be at fault. The rollback then also skips those versions, but only
+    # if they were published within SUSPECT_SECONDS before the suspect.
     tested_at = math.inf
     if times.is_untested(suspect.changed_at):
         tested_at = max(times.ready_at, suspect.changed_at - SUSPECT_SECONDS)

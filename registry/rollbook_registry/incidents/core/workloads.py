@@ -115,7 +115,9 @@ class WorkloadTracker:
         for key in empty:
             if self._workloads[key].present:
                 self._update_workload(self._workloads[key], [], now)
-                self._workloads[key] = self._workloads.pop(key)  # The oldest are forgotten first.
+                # Move the workload to the end, because the workloads that have had no pods for the longest
+                # time are evicted first.
+                self._workloads[key] = self._workloads.pop(key)
         for key in [key for key in self._workloads if key not in by_workload][:-MAX_EMPTY_WORKLOADS]:
             del self._workloads[key]
         self._is_current = bool(by_workload or empty)

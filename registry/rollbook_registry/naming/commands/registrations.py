@@ -207,7 +207,8 @@ class RegistrationCommands:
         """
         lease = self._writable_lease(id_, now)
         entries = list(entries)
-        if entries:  # A gRPC client deregisters by replacing its entries with none.
+        # A gRPC client deregisters by replacing its entries with an empty list, which needs no checks.
+        if entries:
             self._check_new_entries(id_, entries, now, limited=lease.kind.expires)
         registered = [
             self._entries.register_entry(lease, entry, now, registrant, reported_ip) for entry in entries

@@ -79,10 +79,13 @@ class ClientServices:
         return ip in self._catalog.services.private_addresses
 
     def _find_applications(self, ip: str) -> dict[str, set[ServiceKey]]:
-        """Map the name of each service at or from an address to the services of its port.
+        """Return a mapping from each service name at an address to all services that share its port.
 
-        Dubbo registers one port for its application and for each of its interfaces. The empty name maps to
-        all services at the address or, if there are none, to all that were registered from it.
+        Dubbo registers the same port for its application and for each of its interfaces, so any of these
+        names selects all of them. Instances that were registered from the address are included too.
+
+        The empty name maps to all services at the address. If there are none, it maps to the services that
+        were registered from the address.
         """
         if ip not in self._by_address:
             local = list_instances(self._catalog, self._catalog.groups.groups_at_address(ip)[:_MAX_INSTANCES])

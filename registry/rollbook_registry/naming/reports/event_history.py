@@ -190,7 +190,11 @@ class EventHistory:
         return _show_events(events, with_authors=with_authors)
 
     def find_horizon(self, *, of_recent: bool) -> float:
-        """Return the time back to which `recent_events` or `all_events` reach, except for busy services."""
+        """Return the time from which the history is complete.
+
+        The result applies to `recent_events` if ``of_recent`` is true, and to `all_events` otherwise. A
+        service with more than `MAX_EVENTS_PER_SERVICE` events may have lost some newer events too.
+        """
         oldest = self._pack_events().find_last_evicted()
         if of_recent and self._recent and len(self._recent) == self._recent.maxlen:
             oldest = self._recent[0]

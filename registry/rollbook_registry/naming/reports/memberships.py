@@ -37,8 +37,9 @@ class Selection:
     endpoints: set[tuple[str, int | None]] = dataclasses.field(default_factory=set)
 
     def add_pod(self, catalog: Catalog, uid: str) -> None:
-        # The operator reports the addresses of Nacos pods only if they are not shared. Any other pod may be
-        # on the host network, so only the ports that it has registered are known to belong to it.
+        # The operator reports a Nacos pod's address only if no other pod shares it, so all ports of that
+        # address belong to the pod. Any other pod may be on the host network, so select only the ports that
+        # it has registered.
         group = catalog.groups.get(uid)
         self.pods.add(uid)
         self.endpoints.update((ip, None) for ip in catalog.groups.nacos_pods.list_addresses(uid))

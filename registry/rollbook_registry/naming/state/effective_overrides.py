@@ -81,8 +81,9 @@ def _combine_overrides(own: Override | None, counterparts: dict[EntryRef, Overri
     offline_reasons = {each.reason for each in counterparts.values() if each.enabled is False}
     if not offline_reasons:
         return chosen
-    # If the chosen override has no reason, use the reason why the instance was taken offline. Skip the reason
-    # that marks a Nacos update, because it would change when the override expires and who can edit it.
+    # If the chosen override has no reason, use the reason why the instance was taken offline. An override
+    # that was made through the Nacos API has a special reason, which determines when it expires and who can
+    # edit it. Do not copy that reason to another override.
     reason = chosen.reason or max(offline_reasons - {NACOS_OVERRIDE_REASON}, default="")
     return msgspec.structs.replace(chosen, enabled=False, reason=reason)
 

@@ -297,11 +297,12 @@ class EntryGroups:
             self.nacos_pods.remove_report(old)
         after = self.nacos_pods.find_pod_at(ref.ip)
         # An operator that reconnects or restarts sends all of its reports again. Merging the instances of
-        # every pod would block the event loop for seconds.
+        # every pod would block the event loop for seconds, so skip the merge if a report changes nothing.
         is_from_operator = all(report is None or report.kind.is_operator for report in (old, new))
         if is_from_operator and before is not None and after is not None and after.has_same_effect(before):
             return
-        if before is not None:  # That pod may have lost the address.
+        # The pod that used this address until now may have lost it, so merge its instances again too.
+        if before is not None:
             self._schedule_pod_merges(before.uid)
             self.pending_merges.update(dict.fromkeys(self._list_endpoints_at(ref.ip)))
         self._schedule_pod_merges(get_reported_pod(ref))

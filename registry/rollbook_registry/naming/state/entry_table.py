@@ -214,5 +214,7 @@ class EntryTable:
             self._events.append(PodReported(reason))
             return
         if lease_entry.private_to is not None and self._groups.is_private(lease_entry):
-            return  # Outages, suspects, and staged rollouts would treat the event as evidence.
+            # Emit no events for a private instance. Outage detection, the search for suspects, and staged
+            # rollouts would treat them as evidence about the shared service.
+            return
         self._events.append(EntryEvent(ref.service_key, ref, lease_entry.lease, reason))

@@ -207,7 +207,9 @@ def _check_request(request: web.Request, connection: RegistryHttpConnection | No
         headers = {name.lower(): value for name, value in request.raw_headers}
         hosts = request.app[KNOWN_HOSTS_KEY]
         if hosts is not None and is_allowed_host(headers.get(b"host"), hosts):
-            # A console that was opened under a private name must be able to submit its forms.
+            # A user can open the console under a private name, such as `nacos.local`, that is safe but is not
+            # listed in `hosts`. The check below accepts only listed names, so add this name. Otherwise, the
+            # console could not submit its forms.
             hosts = hosts | {request.host.partition(":")[0].lower()}
         check_browser_origin(headers, hosts)
     reason = request.app[AVAILABILITY_KEY].description

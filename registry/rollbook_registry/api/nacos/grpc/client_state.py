@@ -335,7 +335,11 @@ class NacosConnection:
         return identify_machine(peer.reported_ip, registered_ip, source=peer.ip)
 
     def _note_registered_address(self, ip: str) -> None:
-        """Recognize the client by the address that it registers, and push the lists that this can change."""
+        """Use an address that the client registers as one of the addresses that identify its machine.
+
+        This can change which private instances the client receives, so the lists of its subscribed services
+        that have private instances are pushed again.
+        """
         before, self._machine = self.machine, self._identify_machine(ip)
         if set(before) == set(self._machine):
             return

@@ -45,7 +45,10 @@ OVERLOAD_AFTERMATH: Final = 30.0
 """Seconds after an overload of any replica in which clients may still give up on their connections."""
 
 REGISTRATION_WAIT: Final = 10.0
-"""Seconds for which the instances of such a client are kept, so that it can register them again."""
+"""Seconds to keep the instances of a client that has closed its connection during or after an overload.
+
+The client may be reconnecting, and this delay gives it time to register the instances again.
+"""
 
 SERVER_ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 WATCH_ABILITIES: Final = SERVER_ABILITIES | {"fuzzyWatch": True}

@@ -324,7 +324,11 @@ class InstanceHandlers:
         return held.entry
 
     def _update_privacy(self, held: LeaseEntry, client: str) -> None:
-        """Register an entry again if ``--shared-networks`` has changed, because its client never will."""
+        """Register an entry again if a change to ``--shared-networks`` has made it private or shared.
+
+        An entry's privacy is decided at registration. An HTTP client registers once and then sends only
+        heartbeats, so the registry repeats the registration on the client's behalf.
+        """
         registrant = held.registrant or client
         machine = self._networks.find_private_machine(held.entry, registrant, "")
         if (machine is None) != (held.private_to is None):

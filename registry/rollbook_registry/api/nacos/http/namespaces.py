@@ -179,7 +179,8 @@ class NamespaceHandlers:
 
 def _convert_to_v3(shown: dict[str, Any]) -> dict[str, Any]:
     """Convert a namespace to the Nacos 3 format, in which the default namespace has the ID ``public``."""
-    # Nacos 3 reserves the type 2 for MCP.
+    # A custom namespace has type 2 in earlier versions. Nacos 3 reserves that type for MCP and uses type 1
+    # instead.
     return shown | ({"type": 1} if shown["namespace"] else {"namespace": DEFAULT_NAMESPACE})
 
 
