@@ -207,7 +207,7 @@ def _check_request(request: web.Request, connection: RegistryHttpConnection | No
         headers = {name.lower(): value for name, value in request.raw_headers}
         hosts = request.app[KNOWN_HOSTS_KEY]
         if hosts is not None and is_allowed_host(headers.get(b"host"), hosts):
-            # A user can open the console under a private name, such as `nacos.local`, that is safe but is not
+            # A user can open the console under a private name, such as `nacos.internal`, that is safe but not
             # listed in `hosts`. The check below accepts only listed names, so add this name. Otherwise, the
             # console could not submit its forms.
             hosts = hosts | {request.host.partition(":")[0].lower()}
