@@ -99,9 +99,9 @@ RUN pip --python /opt/rollbook/bin/python install --no-compile --require-hashes 
 FROM base AS standalone
 LABEL org.opencontainers.image.title="rollbook-standalone" \
       org.opencontainers.image.description="Rollbook as a replacement for a Nacos container in development and tests"
-# Health checks that were written for Nacos run curl or wget. Their versions are not pinned, because Debian removes
-# a version when it publishes a security update. A new named volume inherits the mode of the data directory, which
-# must be writable by whichever user `--user` selects. The Host check reads the list of public suffixes.
+# Health checks that were written for Nacos run curl or wget, and the check of the Host header reads the list of
+# public suffixes. These packages are not pinned, because Debian removes a version when it publishes a security update.
+# A new named volume inherits the mode of the data directory, so make it writable by whichever user `--user` selects.
 # hadolint ignore=DL3008
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends curl publicsuffix wget \

@@ -204,7 +204,8 @@ def main() -> None:
     if not given.network_is_private:
         load.build_generator()
         if given.replicated:
-            etcd.program()  # Building it needs the network.
+            # Building etcd needs network access, so do it before entering the private network namespace.
+            etcd.program()
         needs_r_nacos = "r-nacos" in given.setups and given.r_nacos is None
         more = ["--r-nacos", str(install_r_nacos())] if needs_r_nacos else []
         network.enter_private_network("benchmarks.fleet", *more)

@@ -48,7 +48,7 @@ class Planned(NamedTuple):
 
 
 class BridgeStatus:
-    """The state of one replica. A kind is ``instances`` or ``configs``.
+    """The state of one replica. The ``kind`` argument of a method is ``instances`` or ``configs``.
 
     Attributes:
         unverified_namespaces: The local namespaces that must not be synchronized yet, and the reasons.

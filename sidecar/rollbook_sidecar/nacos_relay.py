@@ -149,7 +149,8 @@ class NacosRelay:
             renewal = asyncio.create_task(self._send_renewed_tokens(registry, authorization))
             try:
                 await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
-                # The registry routinely closes idle HTTP connections, but a gRPC connection is meant to last.
+                # If the application's side is still open, the connection to the registry has ended. That is
+                # an interruption only for gRPC, because the registry routinely closes idle HTTP connections.
                 is_application_connected = not reader.at_eof() and reader.exception() is None
                 if subprotocol == relay.GRPC_SUBPROTOCOL and is_application_connected:
                     self._startup.note_interruption()

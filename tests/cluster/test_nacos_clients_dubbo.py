@@ -72,7 +72,8 @@ def test_dubbo_starts_without_a_restart_in_the_public_namespace_with_the_documen
         under_load(Stage(kubectl, namespace), provider, *consumers) as load,
     ):
         assert [pod["status"]["containerStatuses"][0]["restartCount"] for pod in load.pods()] == [0] * 3
-        # Consumers never register. Check that a later registry restart does not cause them to be reported.
+        # Consumers never register, so they could appear to be still starting. Restart the registry, and check
+        # that `rollbook doctor` does not report an interrupted start for them.
         release = kubectl.within(RELEASE_NAMESPACE)
         release("delete", "pod", "rollbook-registry-0")
         release("rollout", "status", "statefulset/rollbook-registry", "--timeout=180s")

@@ -81,7 +81,7 @@ def registry(cluster, images, kubectl, helm, tmp_path):
     chart = build_revision(cluster, PREVIOUS_VERSION, tmp_path)
     etcd.load_etcd_image(cluster)
     tag = ("--set-string", f"image.tag={PREVIOUS_VERSION}")
-    # The previous chart does not accept this value, and already requests little CPU.
+    # Omit `defaultCpuRequest`, because the previous chart does not accept it and already requests little CPU.
     options = [f"--values={chart}/values-ha.yaml", *(each for each in HA if "defaultCpuRequest" not in each)]
     with config_center(cluster, kubectl, helm, *options, *tag, chart=chart) as registry:
         yield registry

@@ -89,7 +89,9 @@ def test_spring_reads_promoted_keys_as_it_does_in_the_source(config_type, load):
         with contextlib.suppress(Problem, UnparsableError):
             comparison = Comparison(KeyedContent(source, config_type), KeyedContent(target, config_type))
             chosen = [pair for pair in comparison.differences if pair.change != REMOVED]
-            if not any(pair.is_whole and pair.target for pair in chosen):  # This would also remove keys.
+            # The check below expects every key of the target to survive. Skip a case that replaces a value as
+            # a whole, such as a mapping with a list, because that also removes keys.
+            if not any(pair.is_whole and pair.target for pair in chosen):
                 edits.append((source, target, promote(comparison, chosen)))
     read = load(content for edit in edits for content in edit)
     check([(s, t, new, read[t] | read[s], read[new]) for s, t, new in edits if read[s] and read[t]])

@@ -144,7 +144,8 @@ def test_any_user_can_import_a_mounted_file_into_a_named_volume(project):
 
 
 def test_any_user_can_write_to_the_data_directory_of_the_image(engine):
-    # Docker copies this mode to a new volume. Podman's volumes are always writable, which hides a mistake.
+    # Docker copies the directory's mode to a new volume, whereas Podman's volumes are always writable. A
+    # volume would therefore hide a wrong mode here, so check the directory in the image itself.
     options = ("--rm", "--image-volume=ignore", "--no-healthcheck", "--entrypoint=stat")
     assert engine.run("podman", "run", *options, IMAGE, "--format=%a", "/home/nacos/data").stdout == "1777\n"
 

@@ -83,7 +83,7 @@ func prepareRequests(name string) func(time.Duration) {
 			}
 		})
 		// The servers are suspended between rounds. After such a stall, Rollbook keeps the instances of clients
-		// that disconnect, which would make the lists of later rounds longer.
+		// that disconnect, which would make the lists of later rounds longer. Deregister them explicitly.
 		forEachPod(func(p *pod) {
 			leave := applicationService(p.application()).change("deregister", p, springMetadata)
 			if _, err := connections[p.number].call(leave); err != nil {

@@ -271,7 +271,9 @@ def _open_archive(source: Path, scope: dict[str, str], stack: contextlib.ExitSta
     def open_files(files: Iterable[SourceFile]) -> ConfigArchive:
         if is_option_given("group"):
             files = move_into_group(list(files), group)
-        is_project = not read_export_origins(source)  # A group inside an export has no metadata of its own.
+        # If the source is `export/DEFAULT_GROUP`, the export's metadata is in the parent directory. Look for
+        # it there, so that the source is not mistaken for a project's repository.
+        is_project = not read_export_origins(source)
         return ConfigArchive(files, group=group, has_loose_files=source.is_dir(), is_project=is_project)
 
     if source.is_dir():

@@ -134,7 +134,8 @@ def _omit_empty_fields(value: Any, type_: msgspec.inspect.Type) -> Any:
                 name = field.encode_name
                 if value.get(name) is not None:
                     value[name] = _omit_empty_fields(value[name], field.type)
-                # An unset template variable must not widen a grant to everything.
+                # An unset template variable leaves a field null. If the default is "*", removing the field
+                # would widen a grant to everything, so keep the null and let validation reject it.
                 elif not field.required and field.default != "*":
                     value.pop(name, None)
     return value

@@ -50,7 +50,8 @@ async def change_all_services(
                 f"named {name}. Check --namespace, and pass a pod or address rather than a service. If the "
                 "pod has no Rollbook annotation, use its IP address."
             )
-            # Only `offline` stops here. With `online`, a deleted pod must not keep the other pods offline.
+            # A name can match nothing because its pod has been deleted. `offline` then aborts before it
+            # changes anything, but `online` continues, so that the other pods do not stay offline.
             if offline:
                 raise click.ClickException(make_visible(f"{failures[-1]} Nothing was changed."))
         if found.incomplete:

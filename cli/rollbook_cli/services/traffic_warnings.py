@@ -121,7 +121,11 @@ def _warn_of_dubbo(api: ApiClient, split: Sequence[Subset], report: DubboSplitRe
 
 
 def _format_scope(api: ApiClient, namespace: str, group: str = "") -> list[str]:
-    """Return the scope options for a suggested command, so that it works with or without the current ones."""
+    """Return the ``--namespace`` and ``--group`` options for a suggested command.
+
+    The user may run the suggestion with the current scope or with the default one. An option is therefore
+    omitted only if both the required value and the current value are the default.
+    """
     words = []
     if {namespace, api.scope["namespace"]} != {DEFAULT_NAMESPACE}:
         words += ["--namespace", namespace]

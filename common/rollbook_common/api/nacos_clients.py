@@ -123,8 +123,8 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
     """The Nacos clients that cannot connect, or whose setup can fail calls during a rolling update.
 
     Attributes:
-        foreign_addresses: One instance for each annotated pod that has an instance that cannot follow it.
-            Each replica reports up to 1,000.
+        foreign_addresses: Instances that cannot follow their annotated pod, because they have another address
+            or are persistent. Each replica reports one for each pod, up to 1,000.
         spring_callers: One instance of each Spring Cloud application that subscribes to another service and
             is not known to have a short load balancer cache, up to 1,000 for each replica.
         connection_problems: The annotated pods that have not connected, or were denied a request in the last

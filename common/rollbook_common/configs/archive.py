@@ -154,7 +154,8 @@ class ConfigArchive:
 
     Args:
         source: the content of a zip file, or the files of an archive.
-        group: the group for the files of an archive that has no folders. If it is empty, they are losses.
+        group: the group for the files of an archive that has no folders. Without a group, those files are
+            reported in ``losses``.
         has_loose_files: whether top-level files belong to ``group`` even if the archive also has folders.
         is_project: whether the files can come from a project's repository. If so, documents and SQL dumps are
             imported only if the metadata lists them or they are in a group's folder.

@@ -1,7 +1,7 @@
 """Finds values that parse, but that applications do not read as they are written.
 
-Unlike a replacement, a publish does not say which string was intended. These checks therefore ignore the
-conversions that are usually deliberate, such as ``off``, ``0.50``, and ``0xFF``.
+When a user replaces a string, the intended value is known. When a user publishes content, it is not, so these
+checks ignore the conversions that are usually deliberate, such as those of ``off``, ``0.50``, and ``0xFF``.
 """
 
 from __future__ import annotations

@@ -65,7 +65,10 @@ def check_yaml(text: str) -> Iterator[Finding]:
 
 
 def find_yaml_error(text: str) -> Finding | None:
-    """Return or raise the first finding that stops Spring Boot from loading the content."""
+    """Return the first finding that stops Spring Boot from loading the content.
+
+    Raises `ContentError` instead if the parser cannot continue.
+    """
     source = prepare_source(_TAB_STARTING_BLOCK.sub(r"\1_", text))
     structure = _StructureCheck(text)
     for event in read_events(text, source):

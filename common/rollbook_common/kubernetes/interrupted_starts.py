@@ -5,7 +5,7 @@ Spring only logs a warning if it cannot read a configuration, and then runs with
 No single component can detect this. The sidecar's relay observes when the application cannot reach the
 registry (an *interruption*) and when it registers or subscribes, but not when its container restarts. The
 sidecar therefore records *interrupted periods*, which it sends with every relayed connection. Each period
-reaches back from an interruption to the previous registration, or by `MAX_STARTUP_TIME` if that is shorter.
+ends at an interruption. It begins at the previous registration, but at most `MAX_STARTUP_TIME` earlier.
 
 The operator reports when the pod's containers started, and the registry checks whether one of them started
 within a period. A restarted container has a later start time, so its warning ends without any cleanup.

@@ -32,14 +32,18 @@ if TYPE_CHECKING:
 MAX_START_TIME: Final = 600.0
 """Seconds after which a starting pod is considered stuck, like a Deployment's default progress deadline."""
 MAX_WARM_UP: Final = 130.0
-"""Seconds that a pod can wait for its containers to start, and that they can then take to become ready.
+"""Seconds after which a new pod is failing if no container is running, or if it has started but is not ready.
 
-This must exceed the timeout of the default readiness gate, for which a pod that never registers has to wait.
+Each of these two phases has its own period. A pod that never registers stays unready until the default
+readiness gate times out, so this value must exceed that timeout.
 """
 MAX_UNREADY_TIME: Final = 10.0
 """Seconds for which a pod that has been ready can be unready."""
 RECOVERY_TIME: Final = 60.0
-"""Seconds for which a container must run after a crash. A failing pod is often ready between crashes."""
+"""Seconds for which a container must run after a crash before its pod is considered to have recovered.
+
+Readiness alone does not show a recovery, because a failing pod is often ready between crashes.
+"""
 
 _MAX_IMAGES: Final = 8
 _MAX_IMAGE_LENGTH: Final = 300
@@ -131,7 +135,8 @@ def _describe_slow_start(pod: _Object, statuses: list[_Object], created_at: floa
         due = created_at + MAX_WARM_UP
         return PodProblem(kind=CANNOT_START, detail="Unschedulable", at=created_at, fails_from=due)
     if not any(_get_state(each, "running") for each in statuses):
-        # The pod is waiting for a volume, an image, or its configuration files.
+        # No container is running, so the pod is waiting for a volume, an image, or its configuration files.
+        # Measure that wait from the exit of the latest init container, if there was one.
         finished = [_parse_time(_get_state(each, "terminated").get("finishedAt")) for each in statuses]
         idle_since = max([created_at, *finished])
         return PodProblem(kind=NOT_READY, at=idle_since, fails_from=idle_since + MAX_WARM_UP)

@@ -66,8 +66,9 @@ class NacosStartup:
         self._update_state(registered_at=int(time.time()))
 
     def remove_registered_connection(self) -> None:
-        # The registered process was running until now, so a container that restarted earlier is not the
-        # application. Exclude the current second, in which the application's own container can restart.
+        # The application was registered until now, so a container that restarted while this connection was
+        # open is not the application. Advance the registration time, so that such a restart is not reported.
+        # Exclude the current second, in which the application's own container can restart.
         self._registered_connections -= 1
         self._update_state(registered_at=max(self._state.registered_at, int(time.time()) - 1))
 

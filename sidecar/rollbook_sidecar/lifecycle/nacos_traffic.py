@@ -54,6 +54,7 @@ class TrafficWatcher:
             self._read_timeout = None
 
     def close(self) -> None:
-        # Leave the timeout running, because a read that is still unanswered has failed.
+        # If the connection closes while a read is unanswered, that read has failed. Do not cancel
+        # `_read_timeout`, so that it still records the interruption.
         if self._has_registered:
             self._startup.remove_registered_connection()

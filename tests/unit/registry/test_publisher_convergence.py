@@ -200,7 +200,8 @@ async def test_a_drain_takes_effect_before_the_publisher_has_registered_again(re
 
 @pytest.mark.parametrize("replica", [0, 1])
 async def test_the_wait_for_proxies_fits_into_a_short_barrier(three, replica, monkeypatch):
-    # The barrier leaves one second for the proxies and reserves the rest of its time for the response.
+    # The wait for proxies is endless, so only the barrier can cut it short. Reserve all but one second of the
+    # barrier's timeout for the response, so that the wait ends after that second.
     monkeypatch.setattr(subscriptions, "PROXY_DELAY", NEVER)
     monkeypatch.setattr(message_handlers, "BARRIER_RESPONSE_TIME", MAX_BARRIER_TIMEOUT - 1)
     operator, client = await three[replica].client(kind="operator"), await three[0].client()

@@ -27,7 +27,9 @@ RESPELLED: Final = "respelled"
 """``slave_1`` and ``slave1`` are one property, but two keys of a map. This difference cannot be promoted."""
 
 MAX_SHOWN_CHARACTERS: Final = 1000
-_LABEL_KEYS: Final = ("id", "name", "resource", "path")  # Rules, such as rate limits, rarely have a name.
+# These keys identify a list item. Rules such as rate limits rarely have an ID or a name, so they are
+# identified by their `resource` or `path`.
+_LABEL_KEYS: Final = ("id", "name", "resource", "path")
 _SHORTCUT_NAME: Final = re.compile(r"\w*(?:Header|Parameter|Query|Cookie)=[^,]*|[\w.-]+(?==)")
 """Matches the part that identifies a gateway's predicate or filter, such as ``AddRequestHeader=X-Auth``."""
 
@@ -214,10 +216,12 @@ class Comparison:
             moved.setdefault(new[index], []).append(index)
         unmatched = [index for index in range(len(old)) if index not in matches]
         matches |= {index: moved[old[index]].pop() for index in unmatched if moved.get(old[index])}
-        # An item that has changed is recognized by how it starts.
+        # The remaining items may have been edited. Match them by label, or else by their first entry or by a
+        # prefix such as `Path=`.
         matches |= _match_remaining(sources, targets, matches, lambda item: labels[item] or _find_start(item))
-        # Mappings can also correspond by position, as when each environment has its own hosts. If the lists
-        # have items in common, however, a mapping that starts differently is a different item.
+        # If each environment has its own hosts, `{host: test-db}` corresponds to `{host: prod-db}` although
+        # nothing has matched. In lists of equal length, match such unlabeled mappings by position. If other
+        # items have matched, however, a mapping with a different first entry is a different item.
         taken = set(matches.values())
         for index, items in enumerate(zip(sources, targets, strict=True) if len(old) == len(new) else ()):
             if index in matches or index in taken or any(labels[item] or item.scalar for item in items):
@@ -297,7 +301,10 @@ def _differs_as_a_whole(pair: Pair) -> bool:
 
 
 def _has_secret_name(side: KeyedContent, key: Key, label: str) -> bool:
-    """Part of a secret, such as a line of a pasted private key, can be parsed as a key."""
+    """Return whether a key's name or label contains a secret.
+
+    This happens if part of a secret, such as a line of a pasted private key, is parsed as a key.
+    """
     if label and (labeling := _find_label(key)[1]) is not None and labeling.node is not None:
         return side.has_secret(labeling.node.start, labeling.node.end)
     node = key.node
@@ -318,7 +325,9 @@ def _show_key(side: KeyedContent, key: Key, pair: Pair, *, reveal: bool) -> str 
         span, name = (node.resolved.start, node.resolved.end), format_name(path)
         text = side.text[slice(*span)] if reveal else side.mask(*span)
         if not reveal and node.anchor is not None and side.has_secret(node.start, node.end):
-            text = MASK.decode()  # The anchor has a harmless name, but the alias does not.
+            # In `password: *shared`, only the alias is recognized as a secret. The text comes from the
+            # anchor, whose name looks harmless, so mask it here.
+            text = MASK.decode()
         lines.append(_shorten(f"{name}: {text}" if name else text))
     return _shorten("\n".join(lines)) if lines or is_whole else None
 

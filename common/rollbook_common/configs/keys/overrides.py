@@ -49,7 +49,8 @@ def _iter_warnings(comparison: Comparison) -> Iterator[Phrase]:
         key = next(step.source for step in reversed(steps) if step.source)
         position = next((node.start for _, node in key.iter_definitions()), len(edited.text))
         for profile, start in definitions.get(path, {}).items():
-            # Two profiles are usually alternatives, but an expression such as `!dev` overlaps with others.
+            # Profiles such as `dev` and `prod` are rarely active together, so assume that neither overrides
+            # the other. An expression such as `!dev` can be active along with other profiles.
             is_alternative = all(re.fullmatch(r"[\w.-]+", name) for name in (profile, *pair.profiles))
             if start > position and (profile in pair.profiles or not is_alternative):
                 yield _describe_override(comparison.show(steps[-1]).name, profile)

@@ -68,8 +68,8 @@ def promote(comparison: Comparison, chosen: Sequence[Pair]) -> bytes:
     selected = {pair for pair in chosen if pair.change != RESPELLED}
     if chosen and not selected:
         raise _make_unsafe_error(Phrase("the spelling of a key cannot be promoted"))
-    # If the source has only a `test` profile and the target only a `prod` profile, none of the target's
-    # documents can receive the key.
+    # If the source has only a `test` profile and the target only a `prod` profile, the key would go into a
+    # new `test` document that the target's applications never activate. Reject such a promotion.
     used = [name for name, roots in comparison.target.profiles.items() if any(r.children for r in roots)]
     is_unrelated = bool(used) and comparison.source.profiles.keys().isdisjoint(used)
     if is_unrelated and any(pair.profiles[0] not in comparison.target.profiles for pair in selected):
@@ -104,7 +104,9 @@ def find_differences(comparison: Comparison, name: str, profile: str) -> list[Pa
     def is_named(pair: Pair) -> bool:
         if pair.source is not None:
             return pair.source is source
-        # If the index exists in both lists, it selects the target's item only if that item has no label.
+        # Only the target has this key. If both lists have an item at `routes[1]`, that name refers to the
+        # source's item. It also selects the target's item, unless that item has a label such as `[id=orders]`
+        # by which it can be named.
         return pair.target is target and (source is None or not pair.label)
 
     # The logger ``com.shop`` is a value of its own, which does not include ``com.shop.dao``.
@@ -186,7 +188,8 @@ def set_value(target: KeyedContent, name: str, value: str, profile: str = DEFAUL
             "bad_value", f"{name} is a {pair.target.collection.kind}; name one of its values instead"
         )
     old = pair.target.scalar if pair.target is not None else None
-    # Spring trims keys. In properties, it also expands `a[]` to a list, and reads `\#a` as a comment.
+    # Reject a new key that Spring would not read as it is written. Spring trims whitespace from keys. In
+    # properties, it also expands `a[]` to a list, and reads `\#a` as a comment.
     is_special = target.type == "properties" and (name.startswith(("#", "!")) or name.endswith("[]"))
     if old is None and not is_exact and (is_special or _MISREAD_KEY.search(name)):
         raise Problem(

@@ -27,7 +27,10 @@ MAX_KEY_DEPTH: Final = 100
 MAY_BE_CONVERTED: Final = re.compile(
     r"(?i)[\d+.~-][\da-fx_:.+-]*|[+-]?\.(?:inf|nan)|<<|null|true|false|yes|no|on|off"
 )
-"""Matches all unquoted YAML that Spring does not read as a string, and only a few strings."""
+"""Matches every unquoted YAML scalar that Spring converts to another type, such as ``010`` or ``on``.
+
+The pattern is approximate, so it also matches a few scalars that remain strings.
+"""
 
 _JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]++|\\.)*+")(\s*+:)?|[\[\]{}]|[^\s,\[\]{}]++')
 _PROPERTY_KEY: Final = re.compile(r"((?:[^=:\s\\]|\\.)*+)[ \t\f]*+[=:]?[ \t\f]*+", re.DOTALL)

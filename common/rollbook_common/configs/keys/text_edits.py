@@ -28,7 +28,11 @@ _PLAIN_IN_FLOW: Final = re.compile(r"""".*"|'.*'|[\w./~+-][\w./~+ -]*""")
 _INDEX: Final = re.compile(r"(?<=\[)\d{1,9}(?=\])")
 _UNPRINTABLE: Final = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
 GARBLED_IN_PROPERTIES: Final = re.compile(r"[^\x00-\x7f\S]")
-"""Spring Boot reads properties as Latin-1, and Spring Cloud Alibaba escapes everything but whitespace."""
+"""Matches non-ASCII whitespace, such as U+3000, which is garbled in properties unless it is escaped.
+
+Spring Boot reads properties as Latin-1. Spring Cloud Alibaba first escapes other non-ASCII characters, but it
+skips whitespace.
+"""
 
 
 class Splice(NamedTuple):
@@ -172,8 +176,8 @@ class TextEditor:
             span = (children[0].key_start, children[-1].end) if children else (node.end - 1, node.end - 1)
             yield Splice(*span, comma.join(entry for _, entry in sorted(entries, key=lambda e: e[0])))
             return
-        # Before the first entry that remains, an entry owns the comma after it. Otherwise, it owns the comma
-        # before it.
+        # Each entry is inserted or removed together with one comma. Before the first surviving entry, that is
+        # the comma after it. Everywhere else, it is the comma before it.
         first = gone.index(False)
         for position, entry in entries:
             at = children[position].key_start if position <= first else children[position - 1].end
@@ -227,7 +231,8 @@ class TextEditor:
         if (parent.is_flow and not (value.is_flow and text)) or (is_block and node.anchor is not None):
             return separator, self._format_flow(value)
         if is_block:
-            # The text starts with the line break, or with the first key of an item such as "- id: a".
+            # Copy a block collection from the end of its key, so that the text includes the line break after
+            # the colon. In a list item such as "- id: a", the text starts with the first key instead.
             separator, text = separator.strip(), self._source[value.key_end : value.end].removeprefix(":")
             if separator and not value.key:
                 text = f"\n{old_indent} {text}"
@@ -276,8 +281,9 @@ def format_key(name: str, written: str = "") -> str:
     """Return a YAML key, in quotes if it needs them. ``written`` is the key's text in the source."""
     if MAY_BE_CONVERTED.fullmatch(name):
         # Without quotes, Spring reads the key `on` as `[true]` and `010` as `[8]`. Leave such a key unquoted
-        # only if it is unquoted in the source.
-        return written if written.split()[-1:] == [name] else quote(name)  # It can have a tag.
+        # only if it is unquoted in the source. Compare only the last word, because a tag can precede the key,
+        # as in `!!str on`.
+        return written if written.split()[-1:] == [name] else quote(name)
     return name if re.fullmatch(r"\w[\w./-]*(?:\[\d+\][\w./-]*)*", name) else quote(name)
 
 

@@ -113,7 +113,9 @@ async def test_templates_and_encrypted_content_are_left_alone(strict):
 
 
 async def test_rollbacks_and_the_bridge_are_exempt(strict):
-    await publish(strict, WORSE, GOOD, WORSE, GOOD)  # A template can be restored by publishing it again.
+    # The first version does not parse, so it is treated as a template. Publishing it again is a rollback,
+    # which is allowed even after a valid version.
+    await publish(strict, WORSE, GOOD, WORSE, GOOD)
     await publish(strict, BAD, author=ALICE._replace(is_import=True))
     await publish(strict, BAD, GOOD, details=ConfigDetails(description="only the metadata changes"))
     with pytest.raises(Problem, match="does not parse"):

@@ -89,7 +89,8 @@ async def test_sessions_keep_their_instances_and_do_not_come_back(two, stack):
     assert len(leaving.server.sessions) == CLIENTS
 
     await leaving.stop()
-    # The replica can only have stopped because the earlier clients had arrived.
+    # The replica hands over at most `MAX_IN_FLIGHT` clients at a time. Once it has stopped, all of the
+    # earlier clients must therefore have arrived at the other replica.
     assert len(staying.server.sessions) >= CLIENTS - client_balance.MAX_IN_FLIGHT
     await until(lambda: len(staying.server.sessions) == CLIENTS, TIMEOUT)
     assert staying.ports() == numbers

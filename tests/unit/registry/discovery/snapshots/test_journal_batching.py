@@ -103,7 +103,8 @@ async def test_removal_is_journaled_before_a_response_that_shares_an_earlier_flu
     await register(client, 1)
     socket = client._transport.get_extra_info("socket")
 
-    # The lookup schedules the connection's flush before the removal schedules the journal's.
+    # The lookup comes first, so the connection's flush is scheduled before the journal's. That flush also
+    # carries the response to the removal, so it must not send anything until the journal is written.
     with observe_journal_writes(lambda: bool(select.select([socket], [], [], 0)[0])) as had_response:
         await asyncio.gather(
             send(client, "ServiceQueryRequest"), register(client, 2) if replace else deregister(client, 1)
