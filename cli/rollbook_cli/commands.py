@@ -56,37 +56,34 @@ from rollbook_cli.services.split import split_traffic
 from rollbook_cli.services.timeline import show_timeline
 from rollbook_cli.services.wait import wait_for_instances
 from rollbook_cli.services.watch import watch_instances
-from rollbook_cli.subcommand_base import GroupWithGlobalOptions, RootGroup
+from rollbook_cli.subcommand_base import GroupWithGlobalOptions
 
 
 @click.group(
     "config",
     cls=GroupWithGlobalOptions,
-    commands=[
-        get_config,
-        list_configs,
-        search_configs,
-        describe_configs,
-        gray_commands,
-        put_config,
-        roll_out_config,
-        wait_for_config_maps,
-        edit_config,
-        set_key,
-        promote_keys,
-        replace_in_configs,
-        propose_config,
-        proposal_commands,
-        diff_config,
-        watch_config,
-        list_config_history,
-        roll_back_config,
-        list_config_clients,
-        delete_config,
-        detach_configs,
-        export_configs,
-        import_configs,
-    ],
+    sections={
+        "Basic commands": [list_configs, get_config, put_config, edit_config, set_key, delete_config],
+        "Inspection commands": [
+            describe_configs,
+            search_configs,
+            diff_config,
+            list_config_history,
+            list_config_clients,
+            watch_config,
+        ],
+        "Release commands": [
+            roll_back_config,
+            promote_keys,
+            replace_in_configs,
+            roll_out_config,
+            gray_commands,
+            propose_config,
+            proposal_commands,
+            wait_for_config_maps,
+        ],
+        "Import and export commands": [import_configs, export_configs, detach_configs],
+    },
 )
 def config_commands() -> None:
     """Manage configurations.
@@ -96,7 +93,7 @@ def config_commands() -> None:
 
 
 @click.group(
-    cls=RootGroup,
+    cls=GroupWithGlobalOptions,
     sections={
         "Basic commands": [list_instances, describe_services, watch_instances, wait_for_instances, run_dev],
         "Service and traffic commands": [

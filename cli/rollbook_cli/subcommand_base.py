@@ -83,26 +83,6 @@ class GroupWithGlobalOptions(_TakesGlobalOptions, CommandGroup):
         return super().resolve_command(ctx, [name, *rest])
 
 
-class RootGroup(GroupWithGlobalOptions):
-    """The root command, whose help lists the subcommands by task, followed by the options."""
-
-    def __init__(self, *args: Any, sections: dict[str, list[click.Command]], **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self._sections = sections
-        for commands in sections.values():
-            for command in commands:
-                self.add_command(command)
-
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        width = max(len(name) for name, command in self.commands.items() if not command.hidden)
-        for title, commands in self._sections.items():
-            with formatter.section(title):
-                formatter.write_dl(
-                    [(f"{c.name:{width}}", c.get_short_help_str(sys.maxsize)) for c in commands]
-                )
-        click.Command.format_options(self, ctx, formatter)
-
-
 def _global_options(context: click.Context) -> list[click.Parameter]:
     if context.parent is None:
         return []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from importlib.metadata import distribution
@@ -41,6 +42,23 @@ def test_commands_are_grouped_by_task_above_the_options():
     headings = [line for line in lines if line.endswith(":") and line[0] != " "]
     assert (headings[0], headings[-1]) == ("Basic commands:", "Options:")
     assert lines[lines.index("Troubleshooting commands:") + 1].split()[0] == "doctor"
+
+
+def test_config_commands_are_grouped_by_task():
+    lines = CliRunner().invoke(main, ["config", "--help"]).output.splitlines()
+    headings = [line for line in lines if line.endswith(":") and line[0] != " "]
+    assert (headings[0], len(headings)) == ("Basic commands:", 5)
+    assert lines[lines.index("Release commands:") + 1].split()[0] == "rollback"
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_every_group_lists_all_of_its_commands_above_the_options(program):
+    for path, command in walk(PROGRAMS[program]):
+        if isinstance(command, click.Group):
+            above = CliRunner().invoke(PROGRAMS[program], [*path, "--help"]).output.partition("\nOptions:")[0]
+            listed = re.findall(r"^  (\S+)  ", above, re.MULTILINE)
+            visible = [name for name, child in command.commands.items() if not child.hidden]
+            assert sorted(listed) == sorted(visible), path
 
 
 def test_groups_have_singular_and_plural_names():
