@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.sidecar.proxy_peers import Backend, answer
 
-from rollbook_operator.core.spring_variables import RIBBON_VARIABLE
+from rollbook_operator.webhook.core.spring_and_dubbo_variables import RIBBON_VARIABLE
 from sdks import Sdk, entry, until
 
 pytestmark = pytest.mark.thorough

@@ -15,7 +15,7 @@ from tests.support.network.ports import free_port
 from tests.support.sidecar.proxy_peers import Backend, answer
 from tests.support.timeouts import TIMEOUT
 
-from rollbook_operator.core.spring_variables import CACHE_VARIABLE, RIBBON_VARIABLE
+from rollbook_operator.webhook.core.spring_and_dubbo_variables import CACHE_VARIABLE, RIBBON_VARIABLE
 from sdks import Sdk
 from sdks.registry_process import free_port_pair
 

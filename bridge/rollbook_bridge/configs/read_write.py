@@ -22,7 +22,8 @@ from rollbook.model.configs import (
 )
 from rollbook.net.http_client import config_url_path, make_scope_query
 from rollbook.net.http_requests import choose_http_client
-from rollbook_bridge.configs.core.copy_rules import CLOCK_MARGIN, MAPPING_GROUP, Version
+from rollbook_bridge.configs.core.copy_rules import MAPPING_GROUP
+from rollbook_bridge.configs.core.versions_and_steps import CLOCK_MARGIN, Version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable

@@ -18,22 +18,15 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
-from rollbook_bridge.configs.core.copy_rules import (
-    EXPORT,
-    HANDOVER,
-    IMPORT,
-    MAPPING_GROUP,
-    Policy,
-    Step,
-    plan_config,
-)
-from rollbook_bridge.configs.core.deletion_safety import check_deletion, is_mass_deletion
+from rollbook_bridge.configs.core.copy_deletion import check_deletion, is_mass_deletion
+from rollbook_bridge.configs.core.copy_rules import HANDOVER, MAPPING_GROUP, plan_config
 from rollbook_bridge.configs.core.retries import (
     MAX_SILENT_FAILURES,
     MAX_TRANSIENT_DELAY,
     TRANSIENT_CODES,
     compute_retry_delay,
 )
+from rollbook_bridge.configs.core.versions_and_steps import EXPORT, IMPORT, Policy, Step
 from rollbook_bridge.configs.core.write_delays import SETTLE_TIME, WriteGuard
 from rollbook_bridge.configs.core.write_limit import WriteLimit
 from rollbook_bridge.configs.read_write import LocalConfigs, RemoteConfigs, make_stamp
@@ -44,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Hashable
 
     from rollbook import Client
-    from rollbook_bridge.configs.core.copy_rules import Version
+    from rollbook_bridge.configs.core.versions_and_steps import Version
     from rollbook_bridge.settings import BridgeSettings
     from rollbook_bridge.status import BridgeStatus
     from rollbook_common.nacos_client.listings import RemoteServer

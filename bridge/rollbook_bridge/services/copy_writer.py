@@ -2,7 +2,7 @@
 
 Rollbook keeps a dead replica's copies until they expire, and lists them separately once they differ from the
 survivor's. Registering the same address again supersedes them. A *repair* does this, and it also restores
-copies that a side has lost. ``stale_copies`` explains how a copy that only another replica has is removed.
+copies that a side has lost. ``replica_corrections`` explains how to remove another replica's outdated copy.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from rollbook_bridge.services.batch_size import (
 from rollbook_bridge.services.copy_repair import Publication
 from rollbook_bridge.services.copy_rules import RemoteList, find_drift
 from rollbook_bridge.services.remote_connection_pool import decode_instance, encode_instances, send_accepted
+from rollbook_bridge.services.replica_corrections import Corrections
 from rollbook_bridge.services.session_limits import is_rejection
-from rollbook_bridge.services.stale_copies import Corrections
 from rollbook_common.nacos_client.copy_marks import is_marked_export
 from rollbook_common.nacos_client.grpc_channel import HANDOVER_TIME
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import NO_PORT
+from rollbook_bridge.services.copy_expiry import OutageGrace
 from rollbook_bridge.services.copy_repair import name_reason
 from rollbook_bridge.services.copy_rules import RemoteList, is_copy_from, is_service_selected
 from rollbook_bridge.services.copy_writer import BridgedService
@@ -21,7 +22,6 @@ from rollbook_bridge.services.drain_acks import HeldAcks
 from rollbook_bridge.services.edit_expiry import EditExpiry
 from rollbook_bridge.services.leftover_edits import report_leftover_edits
 from rollbook_bridge.services.local_sessions import LocalSide, find_invalid_value
-from rollbook_bridge.services.outage_grace import OutageGrace
 from rollbook_bridge.services.remote_connection_pool import RemoteSide, decode_instance
 from rollbook_bridge.status import Planned, Skipped
 from rollbook_common.nacos_client.copy_marks import NACOS_METADATA_LIMIT, is_native, measure_metadata
@@ -74,7 +74,9 @@ class ServiceSync:
         self._listing_problems: dict[str, Problem] = {}
         # Local services wait here until their namespace has been verified and listed for the first time.
         self._waiting: dict[str, set[ServiceKey]] = {name: set() for name in settings.namespace_map}
-        self._released: set[ServiceKey] = set()  # services that have waited, until their first export
+        # A service moves here from `_waiting` and stays until its first export, which is treated as part of
+        # the startup even if the other namespaces started long ago.
+        self._released: set[ServiceKey] = set()
         self._has_started = False  # like `synced`, but ignores the namespaces that cannot be listed
         self._services: dict[ServiceKey, BridgedService] = {}
         self._queue: asyncio.Queue[ServiceKey] = asyncio.Queue()

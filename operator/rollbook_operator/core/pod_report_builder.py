@@ -29,13 +29,12 @@ from rollbook_operator.core.pod_annotations import (
     parse_nacos_clients,
 )
 from rollbook_operator.core.pod_entries import read_sidecar_environment
-from rollbook_operator.core.spring_variables import has_short_cache
+from rollbook_operator.core.spring_cache_detection import has_short_cache
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from rollbook.model import Entry
-    from rollbook_operator.core.pod_annotations import PodConfig
 
 RELAY_PORT_VARIABLE: Final = "ROLLBOOK_NACOS_PORT"
 
@@ -94,24 +93,6 @@ def _is_application_ready(pod: Mapping[str, Any]) -> bool:
     required = {container["name"] for container in (*spec["containers"], *sidecars)} - INJECTED_CONTAINERS
     statuses = [*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ())]
     return are_other_gates_open(pod) and required <= {each["name"] for each in statuses if each.get("ready")}
-
-
-def needs_default_gate(metadata: Mapping[str, Any], spec: Mapping[str, Any], config: PodConfig) -> bool:
-    """Return whether to add a readiness gate that the pod did not request.
-
-    Without a probe or a gate, the pod would become ready as soon as it starts. Kubernetes could then
-    terminate the old pod before the new application has registered. If several containers could be the
-    application, the pod gets the gate unless all of them have a probe.
-    """
-    is_unspecified = config.readiness_gate is None and not config.register
-    is_probed = all(each.get("readinessProbe") for each in list_application_candidates(metadata, spec))
-    return bool(config.nacos_clients) and is_unspecified and not is_probed
-
-
-def has_default_gate(pod: Mapping[str, Any]) -> bool:
-    config = parse_annotations(pod)
-    # Ignore the default container, because Istio's webhook can name one after the gate has been added.
-    return not isinstance(config, list) and needs_default_gate({}, pod["spec"], config)
 
 
 def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

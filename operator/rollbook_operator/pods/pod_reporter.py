@@ -27,11 +27,16 @@ from rollbook_operator.core.pod_annotations import NACOS_CLIENT, READINESS_GATE
 from rollbook_operator.core.pod_report_builder import (
     create_pod_reports,
     find_setup_problems,
-    has_default_gate,
     has_lost_readiness,
     is_nacos_pod,
     read_pod_state,
     read_timestamp,
+)
+from rollbook_operator.core.readiness_gate_rules import (
+    DEFAULT_GATE_TIMEOUT,
+    GATE_WARNING_DELAY,
+    REGISTRATION_TIME,
+    has_default_gate,
 )
 from rollbook_operator.kube_clients.event_recorder import REGISTRATION_REFUSED, EventRecorder
 
@@ -48,14 +53,6 @@ HEARTBEAT_INTERVAL: Final = READINESS_TTL / 7
 POLL_INTERVAL: Final = 1.0
 MAX_CONCURRENT_BARRIERS: Final = 8
 BARRIER_TIMEOUT: Final = 15.0
-
-REGISTRATION_TIME: Final = 2.0
-"""Seconds to keep a gate closed after the first registration, so that Dubbo can register more services."""
-
-GATE_WARNING_DELAY: Final = 30.0
-
-DEFAULT_GATE_TIMEOUT: Final = 120.0
-"""Seconds to wait for a registration before opening a default gate, because the pod may never register."""
 
 REMINDER_INTERVAL: Final = 1800.0
 

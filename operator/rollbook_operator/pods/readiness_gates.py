@@ -1,8 +1,9 @@
 """Sets the ``rollbook.io/registered`` condition on pods that have the corresponding readiness gate.
 
 A rolling update waits for this condition, so an old pod is not terminated until its replacement is
-registered. Until the condition is set, the operator uses the
-readiness of the containers in place of the pod's, or the pod and the registry would wait for each other.
+registered. Until the condition is set, the operator uses the readiness of the containers in place of the
+pod's, or the pod and the registry would wait for each other. ``core/readiness_gate_rules.py`` decides which
+pods have the gate, and when it opens.
 """
 
 from __future__ import annotations

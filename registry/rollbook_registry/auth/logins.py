@@ -23,6 +23,7 @@ from rollbook_registry.auth.core.identity import (
     Role,
     make_user_identity,
 )
+from rollbook_registry.auth.core.login_lifetimes import PLACEHOLDER_TTL, UNPROVEN_KEY_TTL
 from rollbook_registry.auth.core.logout_records import (
     Logouts,
     LogoutsChange,
@@ -60,16 +61,6 @@ TOKEN_CACHE_SIZE: Final = 20_000
 
 PLACEHOLDER_TOKEN: Final = "AUTH_DISABLED"  # noqa: S105  # a placeholder, not a secret
 """Returned by every login while authentication is off, so that clients with a password keep working."""
-
-PLACEHOLDER_TTL: Final = 11
-"""The ``tokenTtl`` of the placeholder token, in seconds.
-
-Most Nacos SDKs ignore a 403 and log in again only when ``tokenTtl`` runs out, so this is how long they are
-locked out after logins are turned on. With 10 or less, the Python SDKs would log in before every request.
-"""
-
-UNPROVEN_KEY_TTL: Final = 30
-"""The ``tokenTtl`` reported to Nacos clients while a restart might lose the signing key."""
 
 
 class LoginResult(NamedTuple):

@@ -14,17 +14,27 @@ from __future__ import annotations
 
 import itertools
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.config_details import MAX_SEARCH_TAG_LENGTH, MAX_TAGS
 from rollbook.model.configs import (
-    BRIDGE_SOURCE_PREFIX,
     CONFIG_TYPES,
     DEFAULT_CONFIG_TYPE,
     compute_md5,
     make_config_key,
+)
+from rollbook_bridge.configs.core.copy_deletion import plan_local_deletion, plan_remote_deletion
+from rollbook_bridge.configs.core.versions_and_steps import (
+    CLOCK_MARGIN,
+    EXPORT,
+    IMPORT,
+    Policy,
+    Step,
+    Version,
+    is_exported,
+    is_replaceable,
 )
 from rollbook_common.nacos.messages import UNSET_CONFIG_TYPES
 
@@ -34,8 +44,6 @@ if TYPE_CHECKING:
     from rollbook.model.config_responses import ConfigInfo
     from rollbook.model.configs import ConfigKey
 
-IMPORT: Final = "import"
-EXPORT: Final = "export"
 HANDOVER: Final = "handover"
 """The ``reason`` for a step that transfers ownership of a configuration to the other side."""
 NOT_CONVERGING: Final = "not_converging"
@@ -43,86 +51,12 @@ NOT_CONVERGING: Final = "not_converging"
 MAPPING_GROUP: Final = "mapping"
 
 MAX_NACOS_DESCRIPTION: Final = 128
-CLOCK_MARGIN: Final = 2.0
-"""Seconds by which a remote change must follow a local change to count as the later of the two."""
 
 _APPLICATION_NAMES: Final = re.compile(r"\s*+[\w.-]*+\s*+(?:,\s*+[\w.-]*+\s*+)*+")
 _DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(?:provider|consumer)(?::.*)?")
 """Matches the data ID of a service definition, which is INTERFACE:VERSION:GROUP:SIDE:APPLICATION."""
 _DUBBO_REVISION: Final = re.compile(r"[0-9a-f]{32}")
 """Matches the group of an application's metadata, which is a hash of that metadata."""
-
-
-class Version(NamedTuple):
-    """A configuration on one side. ``description`` and ``tags`` are ``None`` if they are unknown.
-
-    Attributes:
-        extras: The remote attributes that are not copied, but that every write must repeat to preserve them.
-        author: Who wrote this version on the remote side.
-        changed_at: When this version was written, in Unix seconds, or 0 if that is unknown.
-        plaintext_md5: The hash of the decrypted content, if the remote server itself can decrypt it.
-    """
-
-    content: bytes
-    md5: str
-    type: str = DEFAULT_CONFIG_TYPE
-    encrypted_data_key: str = ""
-    description: str | None = None
-    tags: tuple[str, ...] | None = None
-    app: str | None = None
-    source: str = ""
-    number: int = 0
-    extras: tuple[tuple[str, str], ...] = ()
-    author: str = ""
-    changed_at: float = 0.0
-    plaintext_md5: str = ""
-
-    def __repr__(self) -> str:
-        return f"Version({self.md5})"  # the content may contain secrets
-
-
-class Policy(NamedTuple):
-    """The settings for one namespace. ``direction`` is empty if only Dubbo's mappings are merged."""
-
-    direction: str
-    service_directions: frozenset[str]
-    name: str
-    remote_name: str
-
-    @property
-    def source(self) -> str:
-        return BRIDGE_SOURCE_PREFIX + self.remote_name
-
-    @property
-    def tag(self) -> str:
-        """The tag of exported copies, which is also their author."""
-        return f"rollbook:{self.name}"[:MAX_SEARCH_TAG_LENGTH]
-
-    @property
-    def mapping_directions(self) -> frozenset[str]:
-        """The directions in which Dubbo mappings are merged.
-
-        Without ``--configs``, a one-way bridge does not write to the side that it reads from.
-        """
-        return frozenset((IMPORT, EXPORT)) if self.direction else self.service_directions
-
-
-class Step(NamedTuple):
-    """A planned write, or a ``skip`` action that explains why nothing is written.
-
-    The other actions are ``create``, ``overwrite``, ``update`` (metadata only), ``delete``, ``merge``,
-    ``adopt`` (make an identical configuration read-only), and ``detach`` (make a copy writable).
-    """
-
-    direction: str
-    action: str
-    version: Version | None = None
-    detail: str = ""
-    reason: str = ""
-
-    @property
-    def writes_remote(self) -> bool:
-        return self.direction == EXPORT and self.action != "detach"
 
 
 def plan_config(
@@ -193,9 +127,9 @@ def _add_names(mapping: Version, names: list[str]) -> Version:
 def _plan_import(
     local: Version | None, remote: Version | None, history: Sequence[ConfigInfo], policy: Policy
 ) -> Step | None:
-    is_copy = local is not None and local.source == policy.source
     if remote is None:
-        return Step(IMPORT, "delete", detail="the original was deleted") if is_copy else None
+        return plan_local_deletion(local, policy) if local else None
+    is_copy = local is not None and local.source == policy.source
     wanted = _make_imported(remote, local, policy)
     if local is None:
         return Step(IMPORT, "create", wanted)
@@ -203,7 +137,7 @@ def _plan_import(
         action = "update" if local.md5 == remote.md5 else "overwrite"
         return None if wanted == local else Step(IMPORT, action, wanted)
     if local.md5 in {remote.md5, remote.plaintext_md5}:
-        was_bridged = _is_exported(remote, policy) or any(v.source == policy.source for v in history)
+        was_bridged = is_exported(remote, policy) or any(v.source == policy.source for v in history)
         reason = HANDOVER if was_bridged else ""
         step = Step(IMPORT, "adopt", wanted, "is identical and becomes read-only", reason)
         return None if local.source else step
@@ -213,16 +147,12 @@ def _plan_import(
     return Step(IMPORT, "skip", detail=detail, reason="conflict")
 
 
-def _is_exported(remote: Version, policy: Policy) -> bool:
-    return policy.tag in (remote.author, *(remote.tags or ()))
-
-
 def _make_imported(remote: Version, local: Version | None, policy: Policy) -> Version:
     local = local or Version(b"", "")
     description, tags = remote.description, local.tags
     if remote.tags is not None:
         tags = tuple(tag for tag in remote.tags if tag != policy.tag and len(tag) <= MAX_SEARCH_TAG_LENGTH)
-    if _is_exported(remote, policy):
+    if is_exported(remote, policy):
         # Keep the metadata that did not fit into the copy. Older bridges replaced the last tag.
         if description == (local.description or "")[:MAX_NACOS_DESCRIPTION]:
             description = local.description
@@ -244,7 +174,7 @@ def _plan_export(
     local: Version | None, remote: Version | None, history: Sequence[ConfigInfo], policy: Policy
 ) -> Step | None:
     if local is None:
-        return _plan_remote_deletion(remote, history, policy) if remote else None
+        return plan_remote_deletion(remote, history, policy) if remote else None
     if local.source == policy.source:
         # The remote side was the source until now, so import its latest change while detaching.
         last = _make_imported(remote, local, policy) if remote else local
@@ -315,7 +245,7 @@ def _may_have_been_cleared(remote: Version, history: Sequence[ConfigInfo], polic
 
     It counts as never set if the remote configuration predates Rollbook's and has never been copied.
     """
-    if _is_exported(remote, policy) or any(old.source == policy.source for old in history):
+    if is_exported(remote, policy) or any(old.source == policy.source for old in history):
         return True
     return bool(history) and remote.changed_at > history[-1].changed_at
 
@@ -329,7 +259,7 @@ def _refuse_overwrite(
             "plaintext; publish it in Rollbook from a Nacos client that has the encryption plugin"
         )
         return Step(EXPORT, "skip", detail=detail, reason=NOT_CONVERGING)
-    if not _is_replaceable(remote, history, policy):
+    if not is_replaceable(remote, history, policy):
         detail = (
             "the remote side has a change that Rollbook lacks, so nothing is exported; publish the same "
             "content on both sides, or delete the remote configuration to discard the change"
@@ -342,35 +272,6 @@ def _refuse_overwrite(
         )
         return Step(EXPORT, "skip", detail=detail, reason="rejected")
     return None
-
-
-def _is_replaceable(remote: Version, history: Sequence[ConfigInfo], policy: Policy) -> bool:
-    """Return whether the remote content is merely outdated, as opposed to a hotfix or a rollback.
-
-    Clocks only help to recognize a rollback, so a wrong clock cannot cause the loss of any content.
-    """
-    if remote.author == policy.tag:
-        return True
-    is_restorable = any(old.md5 in {remote.md5, remote.plaintext_md5} for old in history if old.md5)
-    return is_restorable and remote.changed_at <= history[0].changed_at + CLOCK_MARGIN
-
-
-def _plan_remote_deletion(remote: Version, history: Sequence[ConfigInfo], policy: Policy) -> Step:
-    is_copy = _is_exported(remote, policy)
-    # A registry that has lost its data has no record of a deletion.
-    if is_copy and not history:
-        detail = "the copy is kept, because Rollbook has no record that the original was deleted"
-        return Step(EXPORT, "skip", detail=detail, reason="source_missing")
-    # After a reversal, the former original counts as a copy, although it has no tag yet.
-    was_detached = len(history) > 1 and not history[1].source.startswith(BRIDGE_SOURCE_PREFIX)
-    is_copy = is_copy or (was_detached and any(old.source == policy.source for old in history))
-    if is_copy and _is_replaceable(remote, history, policy):
-        return Step(EXPORT, "delete", detail="the original was deleted")
-    detail = (
-        "it exists only on the remote side and would be lost with it; publish the same content in Rollbook, "
-        "or delete the remote configuration"
-    )
-    return Step(EXPORT, "skip", detail=detail, reason="remote_only")
 
 
 def _make_exported(local: Version, remote: Version, history: Sequence[ConfigInfo], policy: Policy) -> Version:

@@ -16,10 +16,11 @@ import dataclasses
 import math
 from typing import TYPE_CHECKING, Final
 
-from rollbook_bridge.configs.core.copy_rules import HANDOVER, IMPORT
+from rollbook_bridge.configs.core.copy_rules import HANDOVER
+from rollbook_bridge.configs.core.versions_and_steps import IMPORT
 
 if TYPE_CHECKING:
-    from rollbook_bridge.configs.core.copy_rules import Step
+    from rollbook_bridge.configs.core.versions_and_steps import Step
 
 SETTLE_TIME: Final = 1.0
 """How long a destination that someone else has changed must stay unchanged before it is overwritten."""

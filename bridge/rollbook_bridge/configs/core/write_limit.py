@@ -10,7 +10,8 @@ import dataclasses
 import math
 from typing import TYPE_CHECKING, Final
 
-from rollbook_bridge.configs.core.copy_rules import NOT_CONVERGING, Step
+from rollbook_bridge.configs.core.copy_rules import NOT_CONVERGING
+from rollbook_bridge.configs.core.versions_and_steps import Step
 
 if TYPE_CHECKING:
     from collections.abc import Hashable

@@ -18,7 +18,6 @@ from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import encode_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
-from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, BUNDLE_KEY, MAX_BUNDLE_CHARS
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.env_patch import append_items
@@ -30,9 +29,8 @@ from rollbook_operator.core.injection_obstacles import (
     read_drain_secret,
 )
 from rollbook_operator.core.pod_entries import find_combined_problems, find_extra_services
-from rollbook_operator.core.pod_report_builder import needs_default_gate
+from rollbook_operator.core.readiness_gate_rules import create_gate_patch, needs_default_gate
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
-from rollbook_operator.core.spring_variables import create_spring_patch
 from rollbook_operator.webhook.core import (
     ca_bundle,
     config_volume,
@@ -63,6 +61,7 @@ from rollbook_operator.webhook.core.sidecar_resources import (
     merge_resources,
     raise_memory_limit,
 )
+from rollbook_operator.webhook.core.spring_and_dubbo_variables import create_spring_patch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -238,7 +237,7 @@ def _inject_if_requested(
             if value
         ]
         return Injection(
-            patch=_create_label_patch(metadata, config) + _create_gate_patch(spec, config) + spring_patch
+            patch=_create_label_patch(metadata, config) + create_gate_patch(spec, config) + spring_patch
             if config.may_have_instances
             else [],
             warnings=skipped + ignored,
@@ -265,7 +264,7 @@ def _inject_if_requested(
     text = f"sidecar not injected: {obstacle.text}"
     if config.register:
         text += "; the operator will register the pod instead"
-    patch = _create_label_patch(metadata, config) + _create_gate_patch(spec, config) + spring_patch
+    patch = _create_label_patch(metadata, config) + create_gate_patch(spec, config) + spring_patch
     if config.inject or config.xds or config.configs or config.nacos_clients or not obstacle.expected:
         patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
     return Injection(patch=patch, warnings=[*skipped, f"rollbook: {text}"], reason=obstacle.reason)
@@ -418,7 +417,7 @@ def _create_sidecar_patch(
     times = compute_termination_times(config, grace)
     order = startup_order.order_init_containers(spec, config, settings.registry)
     spec = order.spec
-    patch = order.patch + _create_label_patch(metadata, config) + _create_gate_patch(spec, config)
+    patch = order.patch + _create_label_patch(metadata, config) + create_gate_patch(spec, config)
     patch += [
         {"op": "remove", "path": _annotation_path(copied)}
         for copied in (pod_annotations.NO_SIDECAR, pod_annotations.NO_CONFIGS)  # copied from another pod
@@ -577,13 +576,6 @@ def _create_annotation_patch(metadata: Mapping[str, Any], name: str, text: str) 
 def _has_room_for_annotation(metadata: Mapping[str, Any], name: str, size: int) -> bool:
     others = {**(metadata.get("annotations") or {}), name: ""}
     return size + sum(len(f"{key}{value}".encode()) for key, value in others.items()) <= MAX_ANNOTATION_BYTES
-
-
-def _create_gate_patch(spec: Mapping[str, Any], config: PodConfig) -> list[PatchOperation]:
-    gates = [gate.get("conditionType") for gate in spec.get("readinessGates") or []]
-    if not (config.readiness_gate and config.may_have_instances) or REGISTERED_CONDITION in gates:
-        return []
-    return _append_to_list(spec, "readinessGates", {"conditionType": REGISTERED_CONDITION})
 
 
 def _append_to_list(

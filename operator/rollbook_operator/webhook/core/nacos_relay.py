@@ -9,12 +9,12 @@ from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_PORT
 from rollbook_operator.core.env_patch import append_variables
 from rollbook_operator.core.pod_annotations import NACOS_CLIENT, NAMESPACE
 from rollbook_operator.core.pod_report_builder import RELAY_PORT_VARIABLE
-from rollbook_operator.webhook.core.nacos_variables import choose_variables, read_environment
 from rollbook_operator.webhook.core.replaced_servers import (
     create_alias_patch,
     describe_settings,
     list_application_ports,
 )
+from rollbook_operator.webhook.core.spring_and_dubbo_variables import choose_relay_variables, read_environment
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -79,7 +79,7 @@ def plan_relay(
                 "settings; remove that option, because the sidecar adds TLS itself"
             )
             continue
-        variables, foreign = choose_variables(container, config.nacos_clients, namespace, redirection)
+        variables, foreign = choose_relay_variables(container, config.nacos_clients, namespace, redirection)
         plan.patch.extend(append_variables(f"/spec/containers/{index}", container, variables))
         plan.warnings.extend(
             f"{NACOS_CLIENT}: container {container.get('name')} sets {name}, so it keeps its own Nacos "

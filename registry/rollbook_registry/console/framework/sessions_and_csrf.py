@@ -31,6 +31,7 @@ from rollbook_registry.api.http.serving.middleware import AUTHENTICATOR_KEY
 from rollbook_registry.auth.audit import AuditedRequest
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Login
+from rollbook_registry.auth.core.login_lifetimes import COMMAND_LINE_TOKEN_TTL, MAX_SESSION_AGE
 from rollbook_registry.auth.core.logout_records import SESSION_ID
 from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
 from rollbook_registry.console.text.translation import gettext, translate
@@ -50,11 +51,6 @@ MAX_NOTICE_LENGTH: Final = 500
 MAX_NOTICE_AGE: Final = 60
 
 COOKIE_PATH: Final = "/console"
-
-MAX_SESSION_AGE: Final = 12 * 3600
-"""Maximum lifetime of a cookie in seconds, even if the token in it remains valid for longer."""
-
-COMMAND_LINE_TOKEN_TTL: Final = 3600
 
 FORM_TOKEN_FIELD: Final = "form_token"  # noqa: S105  # a field name, not a secret
 

@@ -18,7 +18,7 @@ from tests.unit.bridge.configs.test_config_sync import (
     wait_for_text,
 )
 
-from rollbook_bridge.configs.core.copy_rules import CLOCK_MARGIN
+from rollbook_bridge.configs.core.versions_and_steps import CLOCK_MARGIN
 from rollbook_bridge.configs.core.write_limit import MAX_WRITES
 from rollbook_cli.diagnose.doctor.bridge import check_bridge
 from rollbook_common.api.bridge_report import BridgeReport

@@ -6,8 +6,9 @@ import pytest
 
 from rollbook.model.config_details import MAX_SEARCH_TAG_LENGTH
 from rollbook.model.configs import ConfigKey, compute_md5
-from rollbook_bridge.configs.core.copy_rules import CLOCK_MARGIN, HANDOVER, Policy, Step, Version, plan_config
-from rollbook_bridge.configs.core.deletion_safety import is_mass_deletion
+from rollbook_bridge.configs.core.copy_deletion import is_mass_deletion
+from rollbook_bridge.configs.core.copy_rules import HANDOVER, plan_config
+from rollbook_bridge.configs.core.versions_and_steps import CLOCK_MARGIN, Policy, Step, Version
 from rollbook_bridge.configs.core.write_delays import HANDOVER_TIME, MAX_NODE_LAG, SETTLE_TIME, WriteGuard
 from rollbook_bridge.configs.core.write_limit import MAX_WRITES, STABLE_TIME, WriteLimit
 

@@ -10,7 +10,7 @@ import pytest
 
 from rollbook.model import Instance
 from rollbook_bridge.services.copy_rules import RemoteList
-from rollbook_bridge.services.stale_copies import EXPORT_DISPUTE_DELAY, TOMBSTONE_KEY, Corrections
+from rollbook_bridge.services.replica_corrections import EXPORT_DISPUTE_DELAY, TOMBSTONE_KEY, Corrections
 
 SIDES = ("rollbook", "nacos")
 STATES = {

@@ -14,18 +14,18 @@ from rollbook_common.settings.declarations import settings_command
 from rollbook_operator.core.pod_report_builder import (
     create_pod_reports,
     find_setup_problems,
-    has_default_gate,
     has_lost_readiness,
     read_pod_state,
 )
-from rollbook_operator.core.spring_variables import (
+from rollbook_operator.core.readiness_gate_rules import has_default_gate
+from rollbook_operator.core.spring_cache_detection import has_short_cache
+from rollbook_operator.webhook.core.injection import _SIDECAR_DEFAULTS, inject_sidecar
+from rollbook_operator.webhook.core.nacos_snapshots import SNAPSHOT_VARIABLE
+from rollbook_operator.webhook.core.spring_and_dubbo_variables import (
     CACHE_VARIABLE,
     HEALTH_VARIABLES,
     RIBBON_VARIABLE,
-    has_short_cache,
 )
-from rollbook_operator.webhook.core.injection import _SIDECAR_DEFAULTS, inject_sidecar
-from rollbook_operator.webhook.core.nacos_snapshots import SNAPSHOT_VARIABLE
 from rollbook_sidecar.settings import SidecarSettings
 
 

@@ -16,6 +16,7 @@ from rollbook_registry.api.http.declarations.route_types import JSON, HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1, encode_json
 from rollbook_registry.auth.audit import get_audited_request
+from rollbook_registry.auth.core.login_lifetimes import POD_LOGIN_TTL
 from rollbook_registry.auth.core.nacos_token_extraction import format_nacos_auth_error
 from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN, LoginResult
 
@@ -25,9 +26,6 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.parameters import Parameters
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.auth.logins import LoginService
-
-_POD_LOGIN_TTL: Final = 18000
-"""Seconds until a relayed client logs in again. The value is the default token lifetime of Nacos."""
 
 _HAS_ADMIN: Final = "have admin user cannot use it"
 """Copied from Nacos, which returns it in ``data`` in v1 and in ``message`` in v3. Rollbook sets both."""
@@ -43,7 +41,7 @@ class UserHandlers:
         if request.pod is not None and request.pod.identity is not None:
             # Accept any credentials, because the connection already identifies the pod, and the application
             # may still be configured with the password for its old Nacos server.
-            login = LoginResult(PLACEHOLDER_TOKEN, _POD_LOGIN_TTL, global_admin=False, username=username)
+            login = LoginResult(PLACEHOLDER_TOKEN, POD_LOGIN_TTL, global_admin=False, username=username)
         else:
             with translate_login_problems():
                 login = await self._logins.log_in(

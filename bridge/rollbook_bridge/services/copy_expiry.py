@@ -1,4 +1,9 @@
-"""Decides how long the copies outlive an outage or a restart of the side that they come from."""
+"""Decides when the bridge deletes its copies of instances because their source is unavailable.
+
+Normally, a copy is deleted as soon as its instance disappears from the source. If the source is unreachable
+or a service is unreadable, the copies are kept for ``--keep-for``. After a reconnection to the remote side,
+they are kept for up to `RESTART_GRACE`, because a restarted server is empty until its clients return.
+"""
 
 from __future__ import annotations
 

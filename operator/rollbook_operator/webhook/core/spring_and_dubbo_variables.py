@@ -1,4 +1,13 @@
-"""Chooses the variables that point Spring and Dubbo at the sidecar's relay."""
+"""Chooses the environment variables that the webhook adds to Spring and Dubbo containers.
+
+`choose_relay_variables` points the Nacos clients at the sidecar's relay. `create_spring_patch` changes two
+kinds of Spring defaults that would fail calls during a rolling update or a registry outage:
+
+- Spring Cloud LoadBalancer and Ribbon cache instance lists for 35 and 30 seconds, respectively. The Nacos
+  client acknowledges a change immediately, so these caches must expire within the linger time.
+- In Spring Cloud Alibaba 2023.0.3.2 and earlier, ``/actuator/health`` reports a failure while the registry is
+  down, so the probes of all pods would fail together.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +17,24 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.net.nacos_relay import RELAY_HOST, RELAY_PORT
 from rollbook_common.net.nacos_servers import find_server
-from rollbook_operator.core.env_patch import has_variable, normalize_name
+from rollbook_operator.core.env_patch import append_variables, has_variable, normalize_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
     from rollbook_operator.webhook.core.replaced_servers import Redirection
+
+CACHE_VARIABLE: Final = {"name": "SPRING_CLOUD_LOADBALANCER_CACHE_TTL", "value": "1s"}
+RIBBON_VARIABLE: Final = {"name": "RIBBON_SERVERLISTREFRESHINTERVAL", "value": "1000"}
+
+HEALTH_VARIABLES: Final = (
+    {"name": "MANAGEMENT_HEALTH_NACOSDISCOVERY_ENABLED", "value": "false"},
+    {"name": "MANAGEMENT_HEALTH_NACOSCONFIG_ENABLED", "value": "false"},
+    # This indicator still reports UP, but its retries can exceed a probe's default timeout of one second.
+    {"name": "SPRING_CLOUD_DISCOVERY_CLIENT_HEALTHINDICATOR_ENABLED", "value": "false"},
+    # Without this setting, an application fails to start if a health group names a disabled indicator.
+    {"name": "MANAGEMENT_ENDPOINT_HEALTH_VALIDATEGROUPMEMBERSHIP", "value": "false"},
+)
 
 _ADDRESS: Final = f"{RELAY_HOST}:{RELAY_PORT}"
 _SPRING_ADDRESS: Final = "SPRING_CLOUD_NACOS_SERVERADDR"
@@ -34,7 +55,17 @@ class _Client(NamedTuple):
     variables: dict[str, str]
 
 
-def choose_variables(
+def create_spring_patch(spec: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the patch that adds each changed default to the containers that do not already set it."""
+    patch: list[dict[str, Any]] = []
+    for index, container in enumerate(spec.get("containers") or []):
+        wanted = (CACHE_VARIABLE, RIBBON_VARIABLE, *HEALTH_VARIABLES)
+        missing = [variable for variable in wanted if not has_variable(container, variable["name"])]
+        patch += append_variables(f"/spec/containers/{index}", container, missing)
+    return patch
+
+
+def choose_relay_variables(
     container: Mapping[str, Any], frameworks: Collection[str], namespace: str | None, redirection: Redirection
 ) -> tuple[list[dict[str, str]], list[str]]:
     """Return the variables to add to a container, and the names of its settings that bypass the relay.
