@@ -211,13 +211,16 @@ def describe_differences(comparison: Comparison, names: list[str]) -> Iterator[s
     """Yield a line for each difference. ``names`` are the names of the source and the target."""
     for row in map(comparison.show, comparison.differences):
         key = f"{row.name} (profile {row.profiles})" if row.profiles else row.name
-        if row.change in {ADDED, REMOVED}:
-            line = f"Key only in {names[row.change == REMOVED]}: {key} is {row.source or row.target}"
+        source, target = row.source or "empty", row.target or "empty"
+        if row.change == ADDED:
+            line = f"Key only in {names[0]}: {key} is {source}"
+        elif row.change == REMOVED:
+            line = f"Key only in {names[1]}: {key} is {target}"
         elif row.change == REORDERED:
             line = f"Order of items differs: {key}"
         else:
             subject = "Spelling" if row.change == RESPELLED else "Value"
-            line = f"{subject} differs: {key} is {row.source} in {names[0]} and {row.target} in {names[1]}"
+            line = f"{subject} differs: {key} is {source} in {names[0]} and {target} in {names[1]}"
         yield make_visible("; ".join(part.strip() for part in line.splitlines()))
 
 

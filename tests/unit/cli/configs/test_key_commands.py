@@ -50,6 +50,15 @@ async def test_overridden_keys_and_other_spellings_are_reported(run):
     assert "slave_1 is spelled slave1" in (await run(*PROMOTE, "slave_1.url")).stderr
 
 
+async def test_an_empty_value_is_described_as_empty(run):
+    await run("config", "put", "a.properties", "-n", TEST, input="new=\nboth=\n")
+    await run("config", "put", "a.properties", "-n", PROD, input="old=\nboth=1\n")
+    listed = await run("config", "promote", "a.properties", "-n", PROD, "--from-namespace", TEST, status=1)
+    assert f"Key only in {TEST}: new is empty" in listed.stdout
+    assert f"Key only in {PROD}: old is empty" in listed.stdout
+    assert f"both is empty in {TEST} and 1 in {PROD}" in listed.stdout
+
+
 async def test_promote_publishes_nothing_if_a_key_is_unknown_or_in_a_profile(run):
     assert (
         "has the key redis.timeout" in (await run(*PROMOTE, "spring.redis", "redis.timeout", status=1)).stderr
