@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import re
 
 import pytest
-from tests.support.programs.doc_examples import ROOT
+from docs.tools.reference.chart import CHART, parse_values
+from tests.support.programs.doc_examples import ROOT, blocks
+
+from rollbook_operator.core.pod_annotations import KNOWN_ANNOTATIONS
 
 BENCHMARKS = (ROOT / "docs/reference/benchmarks.md").read_text()
+SIZING = (ROOT / "docs/guides/sizing.md").read_text()
+PEERS = json.loads((ROOT / "docs/figures/peers.json").read_text())
 ENGLISH = (ROOT / "README.md").read_text()
 CHINESE = (ROOT / "README.zh-CN.md").read_text()
 FIRST_SCREEN_LINES = 30
+MAX_LINES = 160
 
 in_both_languages = pytest.mark.parametrize("readme", [ENGLISH, CHINESE], ids=["English", "Chinese"])
 
@@ -29,64 +36,95 @@ def read_result(label, column=0):
     return cells.split("|")[column].strip()
 
 
-def read_rounded(label, digits=0):
-    return round(find_numbers(read_result(label))[0], digits)
+def read_rounded(label, column=0):
+    return round(find_numbers(read_result(label, column))[0])
 
 
-def read_grpc_rate(label):
-    _cpu_time, rate = find_numbers(read_result(label))
+def read_relayed_rate(label):
+    _cpu_time, rate = find_numbers(read_result(label, column=1))
     return round(rate, -2)
+
+
+def read_peer_result(name, server="Rollbook"):
+    """Return an absolute value from the comparison with Nacos, for which the manual shows only ratios."""
+    (row,) = [row for row in PEERS["rows"] if row["name"] == name]
+    return row["figures"][server]["median"]
 
 
 @in_both_languages
 def test_the_benchmark_table_shows_the_rounded_results(readme):
     surcharge = int(re.search(r"needs (\d+) MiB more memory", BENCHMARKS)[1])
-    _comparison, results, *_ = find_tables(readme)
+    assert "tokens" in read_result("3,000 Spring")
+    results, _documentation = find_tables(readme)
     assert [find_numbers(row) for row in results] == [
-        [5000, *find_numbers(read_result("5,000 Spring", column=4))],
-        [read_grpc_rate("Health check")],
-        [read_grpc_rate("Lookup of 10 instances")],
-        [read_grpc_rate("Read of a 5 KB configuration")],
-        [read_grpc_rate("Registration or deregistration")],
-        [read_rounded("Heartbeats, 1,000 instances", -3)],
-        [read_rounded("Lookups, 10 instances", -3)],
-        [read_rounded("Registrations", -3)],
-        [1000, read_rounded("Registration to all 1,000 subscribers")],
+        [3000, read_rounded("3,000 Spring", column=2), read_rounded("3,000 Spring", column=4)],
         [
-            read_rounded("Registry memory, idle"),
-            read_rounded("Registry memory, 100,000 instances"),
-            100_000,
-            surcharge,
+            read_relayed_rate("Lookup of 10 instances"),
+            read_relayed_rate("Read of a 5 KB configuration"),
+            read_relayed_rate("Registration or deregistration"),
         ],
+        [1000, round(read_peer_result("1 change → the last of 1,000"))],
+        [100_000, round(read_peer_result("resident memory: 100,000 instances")), surcharge],
         [read_rounded("Sidecar memory, 100 services of 10 instances"), surcharge],
     ]
 
 
-@pytest.mark.parametrize(
-    ("label", "factor", "english", "chinese"),
-    [
-        ("Memory when idle", 10, "under a tenth as much as Nacos when idle", "空闲时不到 Nacos 的十分之一"),
-        ("Memory with 100,000 instances", 4, "under a quarter with 100,000", "100,000 个实例时不到四分之一"),
-    ],
-    ids=["idle", "loaded"],
-)
-def test_the_memory_claims_follow_from_the_comparison_with_nacos(label, factor, english, chinese):
-    assert english in ENGLISH
-    assert chinese in CHINESE
-    assert float(read_result(label, column=1).removesuffix(" times less")) > factor
+@in_both_languages
+def test_the_number_of_pods_is_the_one_in_the_sizing_guide(readme):
+    advice = re.search(r"Plan for up to (.*?) on each replica", SIZING)[1]
+    link_text = re.search(r"\[([^]]*)\]\(docs/guides/sizing.md\)", readme)[1]
+    assert find_numbers(link_text) == find_numbers(advice)
+
+
+def test_the_memory_ratio_follows_from_the_comparison_with_nacos():
+    assert "about a quarter as much as Nacos" in ENGLISH
+    assert "约为 Nacos 的四分之一" in CHINESE
+    assert read_rounded("Memory with 100,000 instances", column=1) == 4
+
+
+@pytest.mark.parametrize("load", ["idle", "100,000 instances"])
+def test_about_20_sidecars_use_the_memory_that_the_server_saves(load):
+    assert "more than about 20 pods" in ENGLISH
+    assert "超过约 20 个" in CHINESE
+    name = f"resident memory: {load}"
+    saved = read_peer_result(name, "Nacos 2.5.1") - read_peer_result(name)
+    sidecars = saved / read_rounded("Sidecar memory, 100 services of 10 instances")
+    assert round(sidecars, -1) == 20
 
 
 @in_both_languages
-def test_the_first_screen_has_the_measured_push_latency_and_the_supported_versions(readme):
+def test_the_first_screen_has_the_status_and_the_first_commands(readme):
     screen = "\n".join(readme.splitlines()[:FIRST_SCREEN_LINES])
-    assert f" {read_rounded('Registration to all 1,000 subscribers'):.0f} ms" in screen
+    assert re.search(r"^\*\*(Status|项目状态)", screen, re.MULTILINE)
+    for text in ("$ make demo", "$ make test", "getting-started/spring-cloud.md", "guides/laptops.md"):
+        assert text in screen
+
+
+@in_both_languages
+def test_the_readme_stays_short(readme):
+    assert len(readme.splitlines()) <= MAX_LINES, "Move the details to the manual."
+
+
+@in_both_languages
+def test_the_supported_versions_are_current(readme):
     pythons = re.findall(r'Python :: (3\.\d+)"', (ROOT / "pyproject.toml").read_text())
-    assert re.search(rf"Python {pythons[0]} \w+ {pythons[-1]}", screen)
-    chart = (ROOT / "charts/rollbook/Chart.yaml").read_text()
-    kubernetes = re.search(r'kubeVersion: ">=(\d+\.\d+)', chart)[1]
-    assert f"Kubernetes {kubernetes} " in screen
+    assert re.search(rf"Python {pythons[0]} \w+ {pythons[-1]}", readme)
+    kubernetes = re.search(r'kubeVersion: ">=(\d+\.\d+)', (CHART / "Chart.yaml").read_text())[1]
+    assert f"Kubernetes {kubernetes} " in readme
 
 
-def test_both_languages_compare_the_same_alternatives():
-    english, chinese = ([row.split()[1] for row in find_tables(text)[0]] for text in (ENGLISH, CHINESE))
+@in_both_languages
+def test_the_chart_values_and_annotations_in_the_prose_exist(readme):
+    values = {".".join(value.path) for value in parse_values((CHART / "values.yaml").read_text())}
+    assert set() < {*re.findall(r"`([\w.]+\.enabled)`", readme)} <= values
+    assert set() < {*re.findall(r"`(rollbook\.io/[\w-]+)", readme)} <= {*KNOWN_ANNOTATIONS}
+
+
+def test_both_languages_have_the_same_examples():
+    english, chinese = ([block.text for block in blocks(page)] for page in ("README.md", "README.zh-CN.md"))
+    assert english == chinese
+
+
+def test_both_languages_link_to_the_same_pages():
+    english, chinese = (re.findall(r"\]\((?!README)(.*?)\)", text) for text in (ENGLISH, CHINESE))
     assert english == chinese
