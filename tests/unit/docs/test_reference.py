@@ -17,6 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.support.programs.processes import RegistryProcess
 
 from rollbook_common.settings.declarations import list_settings
+from rollbook_operator.core.pod_annotations import KNOWN_ANNOTATIONS
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_sidecar.metrics import SidecarMetrics
 
@@ -36,6 +37,30 @@ def test_every_metric_alert_and_setting_has_a_row():
     assert {metric.name for metric in find_metrics()} <= rows
     assert {rule["alert"] for group in groups for rule in group["rules"]} <= rows
     assert {item.flag for item in settings if not item.meta.hidden} <= rows
+
+
+def read_opening_column(page_name, column):
+    """Return the names in one column of the table of common entries that opens a reference page."""
+    opening = (ROOT / "docs/reference" / page_name).read_text().partition("\n## ")[0]
+    cells = [line.split("|")[1:-1][column] for line in opening.splitlines() if line.startswith("|")]
+    names = {name for cell in cells for name in re.findall(r"`(.*?)`", cell)}
+    assert names, f"{page_name} does not open with a table of names"
+    return names
+
+
+def test_the_common_chart_values_exist():
+    values = parse_values((CHART / "values.yaml").read_text())
+    assert read_opening_column("chart-values.md", 1) <= {".".join(value.path) for value in values}
+
+
+def test_the_common_annotations_exist():
+    assert read_opening_column("annotations.md", 1) <= {*KNOWN_ANNOTATIONS}
+
+
+@pytest.mark.parametrize(("program", "column"), [("registry", 1), ("sidecar", 2)])
+def test_the_common_settings_exist(program, column):
+    flags = {item.flag for item in list_settings(PROGRAMS[program]) if not item.meta.hidden}
+    assert read_opening_column("settings.md", column) <= flags
 
 
 def test_descriptions_are_escaped_in_tables():
