@@ -19,6 +19,7 @@ from rollbook_cli.configs.rollout_release import RolloutRelease
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, YAML, print_result
 from rollbook_cli.subcommand_base import api_command
+from rollbook_common.rollouts.client_failure_rules import find_weakest
 from rollbook_common.rollouts.driver import ROLLBACK, Report, RolloutDriver
 from rollbook_common.rollouts.judge import RolloutError
 from rollbook_common.rollouts.settings import (
@@ -29,7 +30,6 @@ from rollbook_common.rollouts.settings import (
     RolloutOptions,
     parse_steps,
 )
-from rollbook_common.rollouts.watched_client import find_weakest
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:

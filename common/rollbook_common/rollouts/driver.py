@@ -17,6 +17,7 @@ from rollbook.model.configs import MAX_GRAY_IPS, NEW_PODS, is_client_id
 from rollbook_common.program.wording import format_count
 from rollbook_common.rollouts import judge as judging
 from rollbook_common.rollouts.change import Precedent
+from rollbook_common.rollouts.client_failure_rules import is_failing, is_working
 from rollbook_common.rollouts.findings import Findings, summarize
 from rollbook_common.rollouts.judge import (
     NothingToVerifyError,
@@ -26,7 +27,6 @@ from rollbook_common.rollouts.judge import (
     UnobservedError,
 )
 from rollbook_common.rollouts.selection import count_share, find_reached, list_candidates
-from rollbook_common.rollouts.watched_client import is_failing, is_working
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -16,6 +16,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.model.config_responses import TERMINATING
 from rollbook.model.configs import POD_ID_PREFIX, is_client_id
 from rollbook_common.program.wording import format_count
+from rollbook_common.rollouts.client_failure_rules import (
+    DISAPPEARED,
+    NOT_RECOVERED,
+    UNREPORTED,
+    WatchedClient,
+    is_working,
+    rank_evidence,
+)
 from rollbook_common.rollouts.selection import (
     MUCH_LARGER,
     count_share,
@@ -24,14 +32,6 @@ from rollbook_common.rollouts.selection import (
     group_by_target,
     list_candidates,
     select_targets,
-)
-from rollbook_common.rollouts.watched_client import (
-    DISAPPEARED,
-    NOT_RECOVERED,
-    UNREPORTED,
-    WatchedClient,
-    is_working,
-    rank_evidence,
 )
 
 if TYPE_CHECKING:

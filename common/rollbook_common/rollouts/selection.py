@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.model.config_responses import TERMINATING
 from rollbook.model.configs import BETA, NEW_PODS, TAG_PREFIX
-from rollbook_common.rollouts.watched_client import is_working, rank_evidence
+from rollbook_common.rollouts.client_failure_rules import is_working, rank_evidence
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

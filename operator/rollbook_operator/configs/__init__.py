@@ -1,6 +1,6 @@
 """Publishes labeled ConfigMaps as configurations.
 
 ``watch`` tracks the ConfigMaps, ``core.config_map_parser`` determines which configurations they define,
-``core.ownership`` decides which ConfigMap can publish each configuration, and ``config_map_sync`` applies the
-differences to the registry.
+``core.competing_config_maps`` decides which ConfigMap can publish each configuration, and ``config_map_sync``
+applies the differences to the registry.
 """

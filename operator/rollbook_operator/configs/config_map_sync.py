@@ -30,8 +30,8 @@ from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs import map_rollout
 from rollbook_operator.configs.core import config_map_parser
+from rollbook_operator.configs.core.competing_config_maps import ConfigOwners
 from rollbook_operator.configs.core.config_map_parser import MAX_REPORTED_PROBLEMS, DesiredConfig, ProblemList
-from rollbook_operator.configs.core.ownership import ConfigOwners
 from rollbook_operator.configs.staged_rollouts import StagedRollouts
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES, OtherClusterError
 from rollbook_operator.kube_clients.event_recorder import ObjectReference
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
     from rollbook.model.configs import ConfigKey
+    from rollbook_operator.configs.core.competing_config_maps import MapClaims
     from rollbook_operator.configs.core.config_map_parser import MapSummary, ParsedMap
-    from rollbook_operator.configs.core.ownership import MapClaims
     from rollbook_operator.core.resource_kinds import ResourceName
     from rollbook_operator.kube_clients.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics

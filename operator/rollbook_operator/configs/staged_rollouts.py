@@ -10,7 +10,7 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.api.rollout_updates import RolloutUpdate
-from rollbook_common.rollouts.watched_client import is_working
+from rollbook_common.rollouts.client_failure_rules import is_working
 from rollbook_operator.configs import map_rollout
 from rollbook_operator.configs.map_rollout import MapRollout, RegistryChangedError
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES

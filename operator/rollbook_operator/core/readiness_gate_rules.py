@@ -10,6 +10,7 @@ instances. If the application registers itself, the gate opens after its instanc
 
 from __future__ import annotations
 
+import enum
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
@@ -30,6 +31,27 @@ GATE_WARNING_DELAY: Final = 30.0
 
 DEFAULT_GATE_TIMEOUT: Final = 120.0
 """Seconds to wait for a registration before opening a default gate, because the pod may never register."""
+
+
+class GateAction(enum.Enum):
+    OPEN = enum.auto()
+    TIME_OUT = enum.auto()
+    WARN = enum.auto()
+    WAIT = enum.auto()
+
+
+def choose_gate_action(*, serving_for: float | None, waited: float, is_default: bool) -> GateAction:
+    """Decide what to do with the closed gate of a pod whose application registers itself.
+
+    Args:
+        serving_for: Seconds for which the pod's instances have been serving, or ``None`` if they are not.
+        waited: Seconds for which the pod has been ready apart from its gate.
+    """
+    if serving_for is not None:
+        return GateAction.OPEN if serving_for >= REGISTRATION_TIME else GateAction.WAIT
+    if is_default:
+        return GateAction.TIME_OUT if waited >= DEFAULT_GATE_TIMEOUT else GateAction.WAIT
+    return GateAction.WARN if waited >= GATE_WARNING_DELAY else GateAction.WAIT
 
 
 def needs_default_gate(metadata: Mapping[str, Any], spec: Mapping[str, Any], config: PodConfig) -> bool:

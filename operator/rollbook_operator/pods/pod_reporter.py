@@ -32,12 +32,7 @@ from rollbook_operator.core.pod_report_builder import (
     read_pod_state,
     read_timestamp,
 )
-from rollbook_operator.core.readiness_gate_rules import (
-    DEFAULT_GATE_TIMEOUT,
-    GATE_WARNING_DELAY,
-    REGISTRATION_TIME,
-    has_default_gate,
-)
+from rollbook_operator.core.readiness_gate_rules import GateAction, choose_gate_action, has_default_gate
 from rollbook_operator.kube_clients.event_recorder import REGISTRATION_REFUSED, EventRecorder
 
 if TYPE_CHECKING:
@@ -232,16 +227,18 @@ class NacosPodReporter:
             return  # the pod has changed in the meantime
         now = self._wall()
         known.serving_since = min(known.serving_since, now) if done.complete else math.inf
-        waited = now - known.gate_since
+        action = choose_gate_action(
+            serving_for=now - known.serving_since if done.complete else None,
+            waited=now - known.gate_since,
+            is_default=known.is_gate_default,
+        )
         obstacle = _GATE_OBSTACLES.get(done.pod_state, f"the pod's instances are {done.pod_state}")
-        if now - known.serving_since >= REGISTRATION_TIME:
+        if action is GateAction.OPEN:
             self._open_gate(uid, known)
-        elif done.complete:
-            return
-        elif known.is_gate_default and waited >= DEFAULT_GATE_TIMEOUT:
+        elif action is GateAction.TIME_OUT:
             self._warn(uid, "NotRegistered", f"the readiness gate has timed out, because {obstacle}")
             self._open_gate(uid, known, has_timed_out=True)
-        elif not known.is_gate_default and waited >= GATE_WARNING_DELAY:
+        elif action is GateAction.WARN:
             self._warn(uid, "NotRegistered", f"the readiness gate stays closed, because {obstacle}")
 
     def _open_gate(self, uid: str, known: _ReportedPod, *, has_timed_out: bool = False) -> None:

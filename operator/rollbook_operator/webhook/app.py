@@ -13,8 +13,8 @@ import structlog
 
 from rollbook_common.program import health_server
 from rollbook_operator.settings import read_pod_namespace
-from rollbook_operator.webhook import admission_review, certificates
-from rollbook_operator.webhook.certificate_rotation import CertificateManager
+from rollbook_operator.webhook import admission_review, certificate_rules
+from rollbook_operator.webhook.certificate_manager import CertificateManager
 from rollbook_operator.webhook.quota_watch import NamespacePolicies
 
 if TYPE_CHECKING:
@@ -108,4 +108,4 @@ class WebhookApp:
 
     def _certificate_expiry(self) -> float:
         served = self.certificate_manager.served
-        return 0.0 if served is None else certificates.certificate_expiry(served).timestamp()
+        return 0.0 if served is None else certificate_rules.certificate_expiry(served).timestamp()

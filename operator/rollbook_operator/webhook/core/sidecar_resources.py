@@ -4,6 +4,7 @@ Kubernetes rejects the entire pod if any container violates a LimitRange, a Reso
 ``resources``. The API server enforces these after the webhook has run, so this module reproduces its rules
 and picks the allowed values that are closest to the configured ones. It performs no I/O.
 
+The configured values come from the chart value ``sidecar.resources`` and from the pod's annotations.
 Throughout the module, ``section`` is either ``requests`` or ``limits``.
 """
 
@@ -32,8 +33,8 @@ UNBOUNDED: Final = Decimal("Infinity")
 ZERO: Final = Decimal(0)
 
 # Fallbacks for when Kubernetes requires a value but none is configured.
-DEFAULT_REQUEST: Final = {"cpu": Decimal("0.01"), "memory": 64 * MEBI}
-DEFAULT_LIMIT: Final = {"cpu": Decimal("0.2"), "memory": 256 * MEBI, "ephemeral-storage": 100 * MEBI}
+FALLBACK_REQUEST: Final = {"cpu": Decimal("0.01"), "memory": 64 * MEBI}
+FALLBACK_LIMIT: Final = {"cpu": Decimal("0.2"), "memory": 256 * MEBI, "ephemeral-storage": 100 * MEBI}
 
 MIN_LIMIT: Final = {"cpu": Decimal("0.1"), "memory": 48 * MEBI}
 """The lowest limits that are chosen automatically, although users can configure lower ones.
@@ -208,9 +209,9 @@ def _choose_request_and_limit(
 
     least = max(request or ZERO, min(MIN_LIMIT.get(name, ZERO), limit or UNBOUNDED))
     if request is None and (limit is not None or ranges or _is_required("requests", name, pod, policies)):
-        request = limit or DEFAULT_REQUEST.get(name, ZERO)
+        request = limit or FALLBACK_REQUEST.get(name, ZERO)
     if limit is None and (ranges or _is_required("limits", name, pod, policies)):
-        limit = max(DEFAULT_LIMIT[name], request or ZERO)
+        limit = max(FALLBACK_LIMIT[name], request or ZERO)
     if limit is not None:
         bound = min(_find_upper_bounds("limits", name, pod, policies))
         limit = _round_quantity(name, min(max(limit, low), bound.value), ROUND_FLOOR)

@@ -8,8 +8,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from rollbook_operator.webhook import certificates
-from rollbook_operator.webhook.certificates import CertificateBundle
+from rollbook_operator.webhook import certificate_rules
+from rollbook_operator.webhook.certificate_rules import CertificateBundle
 
 NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 NAME = "rollbook-webhook.rollbook.svc"
@@ -17,7 +17,7 @@ NAME = "rollbook-webhook.rollbook.svc"
 
 @pytest.fixture(scope="module")
 def bundle():
-    return certificates.create_bundle(name=NAME, now=NOW, previous=None)
+    return certificate_rules.create_bundle(name=NAME, now=NOW, previous=None)
 
 
 def day(number):
@@ -28,20 +28,20 @@ def test_new_certificate_is_for_the_service_and_signed_by_its_ca(bundle):
     certificate = x509.load_pem_x509_certificate(bundle.certificate)
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == [
-        certificates.service_dns_name("rollbook-webhook", "rollbook")
+        certificate_rules.service_dns_name("rollbook-webhook", "rollbook")
     ]
     key = serialization.load_pem_private_key(bundle.key, None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)
     assert key.curve.name == "secp256r1"
-    assert certificates.find_certificate_fault(bundle, name=NAME, now=NOW) == ""
+    assert certificate_rules.find_certificate_fault(bundle, name=NAME, now=NOW) == ""
 
 
 def test_certificate_is_renewed_after_two_thirds_of_its_lifetime(bundle):
-    renew_at = certificates.renewal_time(bundle)
+    renew_at = certificate_rules.renewal_time(bundle)
     assert dt.timedelta(days=242) < renew_at - NOW < dt.timedelta(days=244)
     second = dt.timedelta(seconds=1)
-    assert not certificates.find_certificate_fault(bundle, name=NAME, now=renew_at - second)
-    assert certificates.find_certificate_fault(bundle, name=NAME, now=renew_at) == "expiring"
+    assert not certificate_rules.find_certificate_fault(bundle, name=NAME, now=renew_at - second)
+    assert certificate_rules.find_certificate_fault(bundle, name=NAME, now=renew_at) == "expiring"
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_certificate_is_renewed_after_two_thirds_of_its_lifetime(bundle):
     ],
 )
 def test_invalid_bundle_is_detected(bundle, change, reason):
-    other = certificates.create_bundle(name=NAME, now=NOW, previous=None)
+    other = certificate_rules.create_bundle(name=NAME, now=NOW, previous=None)
     values = {k: getattr(other, k) if v == "other" else v for k, v in change.items()}
     corrupted = CertificateBundle(
         **{
@@ -65,25 +65,25 @@ def test_invalid_bundle_is_detected(bundle, change, reason):
             **values,
         }
     )
-    assert certificates.find_certificate_fault(corrupted, name=NAME, now=NOW) == reason
+    assert certificate_rules.find_certificate_fault(corrupted, name=NAME, now=NOW) == reason
 
 
 def test_missing_misnamed_or_not_yet_valid_certificate_is_detected(bundle):
-    assert certificates.find_certificate_fault(None, name=NAME, now=NOW) == "missing"
-    assert certificates.find_certificate_fault(bundle, name="elsewhere.x.svc", now=NOW) == "other_name"
-    assert certificates.find_certificate_fault(bundle, name=NAME, now=day(-2)) == "not_yet_valid"
+    assert certificate_rules.find_certificate_fault(None, name=NAME, now=NOW) == "missing"
+    assert certificate_rules.find_certificate_fault(bundle, name="elsewhere.x.svc", now=NOW) == "other_name"
+    assert certificate_rules.find_certificate_fault(bundle, name=NAME, now=day(-2)) == "not_yet_valid"
 
 
 def test_previous_ca_is_trusted_until_it_expires(bundle):
-    renewed = certificates.create_bundle(name=NAME, now=day(250), previous=bundle)
-    both = certificates.trusted_authorities(renewed, day(250))
+    renewed = certificate_rules.create_bundle(name=NAME, now=day(250), previous=bundle)
+    both = certificate_rules.trusted_authorities(renewed, day(250))
     assert both == renewed.ca_certificate + bundle.ca_certificate
     assert len(x509.load_pem_x509_certificates(both)) == 2
-    assert certificates.trusted_authorities(renewed, day(366)) == renewed.ca_certificate
+    assert certificate_rules.trusted_authorities(renewed, day(366)) == renewed.ca_certificate
 
 
 def test_bundle_is_read_back_from_the_secret(bundle):
-    renewed = certificates.create_bundle(name=NAME, now=day(250), previous=bundle)
+    renewed = certificate_rules.create_bundle(name=NAME, now=day(250), previous=bundle)
     assert CertificateBundle.from_secret(renewed.to_secret()) == renewed
     assert CertificateBundle.from_secret({}) is None
     assert CertificateBundle.from_secret({**renewed.to_secret(), "tls.key": "%"}) is None
@@ -97,8 +97,8 @@ def test_ca_bundle_patch_contains_only_outdated_webhooks():
             {"name": "b", "clientConfig": {"service": {}}},
         ]
     }
-    assert certificates.make_ca_bundle_patch(configuration, b"CA") == {
+    assert certificate_rules.make_ca_bundle_patch(configuration, b"CA") == {
         "webhooks": [{"name": "b", "clientConfig": {"caBundle": right}}]
     }
     configuration["webhooks"].pop()
-    assert certificates.make_ca_bundle_patch(configuration, b"CA") is None
+    assert certificate_rules.make_ca_bundle_patch(configuration, b"CA") is None

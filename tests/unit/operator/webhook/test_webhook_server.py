@@ -17,9 +17,9 @@ from tests.support.programs.manual_clock import ManualClock
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator.webhook import app as webhook_app
-from rollbook_operator.webhook import certificate_rotation, certificates
+from rollbook_operator.webhook import certificate_manager, certificate_rules
 from rollbook_operator.webhook.app import WebhookApp
-from rollbook_operator.webhook.certificates import CertificateBundle
+from rollbook_operator.webhook.certificate_rules import CertificateBundle
 from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 from rollbook_operator.webhook.quota_watch import NamespacePolicies
 from rollbook_operator.webhook.settings import WebhookSettings
@@ -213,7 +213,7 @@ async def test_invalid_review_names_the_field(
 async def test_webhook_is_ready_when_the_configuration_has_its_ca(
     kube, kube_server, clock, eventually, monkeypatch
 ):
-    monkeypatch.setattr(certificate_rotation.retry, "FIRST_DELAY", 0.01)
+    monkeypatch.setattr(certificate_manager.retry, "FIRST_DELAY", 0.01)
     async with running(kube, clock) as webhook:
         await eventually(lambda: kube_server.count("GET", CONFIGURATION) >= 2)
         assert (await probe(webhook, "/readyz"))[0] == 503
@@ -240,7 +240,7 @@ async def test_replicas_share_one_certificate(kube, kube_server, configuration, 
 async def test_replica_that_loses_the_creation_race_uses_the_existing_secret(
     kube, kube_server, configuration, clock
 ):
-    winner = certificates.create_bundle(name=NAME, now=START, previous=None)
+    winner = certificate_rules.create_bundle(name=NAME, now=START, previous=None)
     manager = make_manager(kube, clock)
     write = manager._write_secret
 
@@ -259,7 +259,7 @@ async def test_replica_that_loses_the_creation_race_uses_the_existing_secret(
 
 
 def make_manager(kube, clock, **more):
-    return certificate_rotation.CertificateManager(
+    return certificate_manager.CertificateManager(
         kube,
         namespace="rollbook",
         service="rollbook-webhook",
@@ -274,7 +274,7 @@ async def test_renewed_certificate_is_served_after_its_ca_is_trusted(kube, kube_
     manager = make_manager(kube, clock)
     await manager.update_certificate()
     first = manager.served
-    clock.now = certificates.renewal_time(first)
+    clock.now = certificate_rules.renewal_time(first)
     await manager.update_certificate()
     assert (manager.served, manager.is_changing) == (first, True)
     renewed = CertificateBundle.from_secret(kube_server.objects[SECRET]["data"])
@@ -287,8 +287,8 @@ async def test_renewed_certificate_is_served_after_its_ca_is_trusted(kube, kube_
 async def test_certificate_is_rotated_without_a_restart(
     kube, kube_server, configuration, clock, pod, eventually, monkeypatch
 ):
-    monkeypatch.setattr(certificate_rotation, "CERTIFICATE_CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(certificate_rotation, "CA_PROPAGATION_TIME", 0.02)
+    monkeypatch.setattr(certificate_manager, "CERTIFICATE_CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(certificate_manager, "CA_PROPAGATION_TIME", 0.02)
 
     async def fetch_certificate(webhook):
         context = ssl.create_default_context()
@@ -327,7 +327,7 @@ def put_secret(kube_server, bundle, **metadata):
 async def test_provided_certificate_is_served_and_not_written(
     kube, kube_server, configuration, clock, pod, eventually
 ):
-    given = certificates.create_bundle(name=NAME, now=START, previous=None)
+    given = certificate_rules.create_bundle(name=NAME, now=START, previous=None)
     put_secret(kube_server, given)
     async with running(kube, clock, certificate="provided") as webhook:
         await eventually(lambda: webhook.certificate_manager.trusted)
@@ -336,7 +336,7 @@ async def test_provided_certificate_is_served_and_not_written(
 
 
 async def test_old_ca_stays_trusted_for_other_replicas(kube, kube_server, configuration, clock):
-    old, new = (certificates.create_bundle(name=NAME, now=START, previous=None) for _ in range(2))
+    old, new = (certificate_rules.create_bundle(name=NAME, now=START, previous=None) for _ in range(2))
     put_secret(kube_server, old)
     manager, other = (make_manager(kube, clock, provided=True) for _ in range(2))
     await manager.update_certificate()
@@ -359,7 +359,7 @@ async def test_old_ca_stays_trusted_for_other_replicas(kube, kube_server, config
     ("spoiled", "reason"),
     [
         ({"certificate": b"no certificate"}, "unreadable"),
-        ({"key": certificates.create_bundle(name=NAME, now=START, previous=None).key}, "key_mismatch"),
+        ({"key": certificate_rules.create_bundle(name=NAME, now=START, previous=None).key}, "key_mismatch"),
         ({"ca_certificate": b""}, "must contain ca.crt"),
     ],
 )
@@ -368,7 +368,7 @@ async def test_invalid_provided_certificate_is_reported(
 ):
     put_secret(
         kube_server,
-        dataclasses.replace(certificates.create_bundle(name=NAME, now=START, previous=None), **spoiled),
+        dataclasses.replace(certificate_rules.create_bundle(name=NAME, now=START, previous=None), **spoiled),
     )
     manager = make_manager(kube, clock, provided=True)
     with pytest.raises(ValueError, match=reason):
@@ -377,11 +377,12 @@ async def test_invalid_provided_certificate_is_reported(
 
 
 async def test_provided_certificate_is_not_replaced_by_a_future_one(kube, kube_server, configuration, clock):
-    put_secret(kube_server, certificates.create_bundle(name=NAME, now=START, previous=None))
+    put_secret(kube_server, certificate_rules.create_bundle(name=NAME, now=START, previous=None))
     manager = make_manager(kube, clock, provided=True)
     await manager.update_certificate()
     put_secret(
-        kube_server, certificates.create_bundle(name=NAME, now=START + dt.timedelta(days=1), previous=None)
+        kube_server,
+        certificate_rules.create_bundle(name=NAME, now=START + dt.timedelta(days=1), previous=None),
     )
     with pytest.raises(ValueError, match="not valid yet"):
         await manager.update_certificate()
@@ -396,7 +397,7 @@ async def test_secret_is_owned_by_the_service_account(kube_server, configuration
         await make_manager(kube, clock).update_certificate()
         assert kube_server.objects[SECRET]["metadata"]["ownerReferences"] == [owner]
         # Earlier versions created the Secret without an owner. Adding the owner must preserve the data.
-        put_secret(kube_server, certificates.create_bundle(name=NAME, now=START, previous=None))
+        put_secret(kube_server, certificate_rules.create_bundle(name=NAME, now=START, previous=None))
         before = kube_server.objects[SECRET]["data"]
         await make_manager(kube, clock).update_certificate()
         assert kube_server.objects[SECRET]["metadata"]["ownerReferences"] == [owner]

@@ -22,8 +22,8 @@ import structlog
 from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
 from rollbook_common.net.tls import read_validity_period
 from rollbook_operator import retry
-from rollbook_operator.webhook import certificates
-from rollbook_operator.webhook.certificates import CertificateBundle
+from rollbook_operator.webhook import certificate_rules
+from rollbook_operator.webhook.certificate_rules import CertificateBundle
 
 if TYPE_CHECKING:
     import datetime as dt
@@ -61,7 +61,7 @@ class CertificateManager:
     ) -> None:
         self._kube = kube
         self._namespace = namespace
-        self._name = certificates.service_dns_name(service, namespace)
+        self._name = certificate_rules.service_dns_name(service, namespace)
         self._secret = secret
         self._configuration = configuration
         self._now = now
@@ -99,7 +99,7 @@ class CertificateManager:
             with as_temporary_file(bundle.certificate + bundle.key) as path:
                 self.context.load_cert_chain(path)
             self.served = bundle
-            log.info("certificate_served", expires=certificates.certificate_expiry(bundle).isoformat())
+            log.info("certificate_served", expires=certificate_rules.certificate_expiry(bundle).isoformat())
         self.is_changing = bundle != self.served
         self.trusted = True
 
@@ -108,9 +108,11 @@ class CertificateManager:
         bundle = CertificateBundle.from_secret(secret.get("data") or {})
         if bundle is None:
             raise ValueError(f"the Secret {self._secret} must contain ca.crt, tls.crt and tls.key")
-        fault = certificates.find_certificate_fault(bundle, name=self._name, now=self._now(), provided=True)
+        fault = certificate_rules.find_certificate_fault(
+            bundle, name=self._name, now=self._now(), provided=True
+        )
         now = self._now()
-        if not fault and self.served is not None and now < certificates.certificate_expiry(self.served):
+        if not fault and self.served is not None and now < certificate_rules.certificate_expiry(self.served):
             # Parsing the chain also raises an error if an intermediate certificate is damaged. Loading such a
             # chain would corrupt the TLS context that is in use.
             fault = read_validity_period(bundle.certificate).find_fault(now.timestamp())
@@ -130,11 +132,11 @@ class CertificateManager:
                     raise
                 secret = None
             bundle = None if secret is None else CertificateBundle.from_secret(secret.get("data") or {})
-            fault = certificates.find_certificate_fault(bundle, name=self._name, now=self._now())
+            fault = certificate_rules.find_certificate_fault(bundle, name=self._name, now=self._now())
             if secret is not None and bundle is not None and not fault:
                 await self._set_secret_owner(f"{path}/{self._secret}", secret)
                 return bundle
-            made = certificates.create_bundle(
+            made = certificate_rules.create_bundle(
                 name=self._name, now=self._now(), previous=bundle or self.served
             )
             try:
@@ -193,11 +195,11 @@ class CertificateManager:
         try:
             configuration = await self._kube.get(path)
             if self._provided:
-                known = certificates.read_ca_bundle(configuration)
-                authorities = certificates.merge_authorities(bundle.ca_certificate, known, self._now())
+                known = certificate_rules.read_ca_bundle(configuration)
+                authorities = certificate_rules.merge_authorities(bundle.ca_certificate, known, self._now())
             else:
-                authorities = certificates.trusted_authorities(bundle, self._now())
-            patch = certificates.make_ca_bundle_patch(configuration, authorities)
+                authorities = certificate_rules.trusted_authorities(bundle, self._now())
+            patch = certificate_rules.make_ca_bundle_patch(configuration, authorities)
             if patch is not None:
                 await self._kube.request("PATCH", path, body=patch, content_type=STRATEGIC_MERGE_PATCH)
                 log.info("configuration_patched", name=self._configuration)

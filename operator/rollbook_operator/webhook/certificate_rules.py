@@ -1,4 +1,4 @@
-"""Generates and validates the webhook's serving certificate and its CA, without performing any I/O.
+"""Generates the webhook's serving certificate and its CA, and decides when to renew them, without I/O.
 
 Each renewal creates a new CA. The previous CA remains trusted until it expires, so that replicas can switch
 to the new certificate one at a time.
