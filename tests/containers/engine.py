@@ -1,7 +1,8 @@
 """Builds the standalone image and provides a private Podman on which Docker Compose can run it.
 
 `python -m tests.containers.engine [COMMAND...]` runs a command, or a shell, in which `docker-compose` and
-`podman` use that engine. All containers and volumes are removed when the command exits.
+`podman` use that engine. All containers and volumes are removed when the command exits. Run it as root, with
+`PYTHONPATH=tests/cluster`. The containers have no internet access.
 """
 
 from __future__ import annotations

@@ -14,8 +14,8 @@ class CommandGroup(click.Group):
     """A command group whose help lists the commands above the options, and that accepts ``-h``.
 
     Args:
-        sections: Commands to add, by the heading under which the help lists them. A group with only a few
-            commands can omit this.
+        sections: Maps each heading in the help to the commands to add under it. A group with only a few
+            commands can omit this argument.
     """
 
     def __init__(
@@ -33,7 +33,7 @@ class CommandGroup(click.Group):
         click.Command.format_options(self, ctx, formatter)
 
     def _write_commands(self, formatter: click.HelpFormatter) -> None:
-        """List the commands in the order of their declaration, and wrap summaries that click would cut."""
+        """List the commands in the order of their declaration, and wrap summaries instead of truncating."""
         visible = [command for command in self.commands.values() if not command.hidden]
         width = max(len(str(command.name)) for command in visible)
         for title, commands in (self._sections or {"Commands": visible}).items():

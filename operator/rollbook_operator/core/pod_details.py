@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 MAX_START_TIME: Final = 600.0
 """Seconds after which a starting pod is considered stuck, like a Deployment's default progress deadline."""
 MAX_WARM_UP: Final = 130.0
-"""Seconds after which a new pod is failing if no container is running, or if it has started but is not ready.
+"""Seconds that a new pod can spend in each phase of its startup before it is considered to be failing.
 
-Each of these two phases has its own period. A pod that never registers stays unready until the default
-readiness gate times out, so this value must exceed that timeout.
+The phases are waiting for a container to run, and then becoming ready. A pod that never registers stays
+unready until the default readiness gate times out, so this value must exceed that timeout.
 """
 MAX_UNREADY_TIME: Final = 10.0
 """Seconds for which a pod that has been ready can be unready."""

@@ -176,8 +176,8 @@ class TextEditor:
             span = (children[0].key_start, children[-1].end) if children else (node.end - 1, node.end - 1)
             yield Splice(*span, comma.join(entry for _, entry in sorted(entries, key=lambda e: e[0])))
             return
-        # Each entry is inserted or removed together with one comma. Before the first surviving entry, that is
-        # the comma after it. Everywhere else, it is the comma before it.
+        # Each entry is inserted or removed together with one comma. An entry that precedes the first
+        # surviving entry takes the comma after it. Any other entry takes the comma before it.
         first = gone.index(False)
         for position, entry in entries:
             at = children[position].key_start if position <= first else children[position - 1].end

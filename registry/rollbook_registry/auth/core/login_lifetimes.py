@@ -16,7 +16,7 @@ COMMAND_LINE_TOKEN_TTL: Final = 3600
 """The lifetime of a token that the console issues for the CLI. It also expires with the console session."""
 
 POD_LOGIN_TTL: Final = 18000
-"""The ``tokenTtl`` for a client that its relay has already identified. The value is the default of Nacos."""
+"""The ``tokenTtl`` for a client that its relay has already identified. The value is the Nacos default."""
 
 PLACEHOLDER_TTL: Final = 11
 """The ``tokenTtl`` of the placeholder token that every login returns while authentication is off.
