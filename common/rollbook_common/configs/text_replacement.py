@@ -10,7 +10,7 @@ from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.phrases import Phrase
 from rollbook_common.configs.keys.model import KeyedContent, extend_name
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES, LIST, Node
-from rollbook_common.configs.keys.text_edits import GARBLED_IN_PROPERTIES
+from rollbook_common.configs.keys.text_edits import GARBLED_IN_PROPERTIES, NON_ASCII
 from rollbook_common.configs.syntax import check_syntax
 
 # A dot between digits is part of the number, as in 0.5 or 10.0.0.1.
@@ -90,7 +90,7 @@ class Replacement(NamedTuple):
                 return Phrase("the name of the key %(key)s would change too", key=name)
             if any(self.old in key and self.old != key for key in _PLACEHOLDER.findall(old.value)):
                 return Phrase("a placeholder in %(key)s would refer to a different key", key=name)
-            if self.old in old.value and (new is None or not self._is_read_as_written(old, new, side.type)):
+            if self.old in old.value and (new is None or not self._is_read_as_written(old, new, side)):
                 return Phrase(
                     "the new value of %(key)s would not be read as written; it needs quotes or escapes",
                     key=name,
@@ -99,7 +99,10 @@ class Replacement(NamedTuple):
                 return warning
         return None
 
-    def _is_read_as_written(self, old: Node, new: Node, config_type: str) -> bool:
-        if config_type == "properties" and GARBLED_IN_PROPERTIES.search(self.new):
-            return False
+    def _is_read_as_written(self, old: Node, new: Node, side: KeyedContent) -> bool:
+        if side.type == "properties" and not self.new.isascii():
+            # A file that already uses escapes is probably read as Latin-1.
+            garbled = NON_ASCII if side.uses_unicode_escapes else GARBLED_IN_PROPERTIES
+            if garbled.search(self.new):
+                return False
         return new.value == old.value.replace(self.old, self.new) and (old.is_typed or not new.is_typed)

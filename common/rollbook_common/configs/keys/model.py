@@ -221,6 +221,10 @@ class KeyedContent:
             self._add_node(below, child, depth=depth + len(parts), name_length=name_length + len(child.key))
 
     @functools.cached_property
+    def uses_unicode_escapes(self) -> bool:
+        return re.search(r"\\u[0-9A-Fa-f]{4}", self.text) is not None
+
+    @functools.cached_property
     def profiles(self) -> dict[str, list[Node]]:
         """The documents that each profile activates. ``[dev, prod]`` and ``dev,prod`` name two profiles."""
         found: dict[str, list[Node]] = {DEFAULT_PROFILE: []}

@@ -38,6 +38,7 @@ from rollbook_common.configs.keys.model import (
 from rollbook_common.configs.keys.syntax_tree import LIST, MAPPING, SCALAR, Node
 from rollbook_common.configs.keys.text_edits import (
     GARBLED_IN_PROPERTIES,
+    NON_ASCII,
     Edits,
     TextEditor,
     escape,
@@ -207,7 +208,10 @@ def _write_entry(target: KeyedContent, name: str, value: str, old: Node | None) 
     if target.type == "properties":
         escaped_name = re.sub(r"[=: #!]", r"\\\g<0>", name.translate(_PROPERTY_ESCAPES))
         entry = f"{escaped_name}=" + re.sub(r"\A ", r"\\ ", value.translate(_PROPERTY_ESCAPES))
-        entry = escape(GARBLED_IN_PROPERTIES, entry)
+        # Escapes work with every loader, but they are hard to read. Omit them if the file's authors already
+        # write non-ASCII text without them.
+        is_utf8 = not target.text.isascii() and not target.uses_unicode_escapes
+        entry = escape(GARBLED_IN_PROPERTIES if is_utf8 else NON_ASCII, entry)
     elif target.type == "json":
         is_literal = _JSON_LITERAL.fullmatch(value) and (old is None or old.is_typed)
         entry = f'{{"_": {value if is_literal else quote(value)}}}'
@@ -234,6 +238,7 @@ class _Promotion:
         for pair in chosen:
             self._plan_edit(pair)
         _change_trees(chosen, keeps_nodes=self._target.type == "properties")
+        _check_items_take_effect(chosen)
         editor = TextEditor(self._source.text, self._target, self._edits)
         if self._target.type == "properties":
             trees = {document: root.target or Key() for root, document in self._documents.items()}
@@ -377,6 +382,18 @@ def _change_trees(chosen: Sequence[Pair], *, keeps_nodes: bool) -> None:
             items += additions_by_position.get(position, []) + [item] * (item not in removed_items)
             del parent.children[item.part]
         parent.children.update(enumerate(items + additions_by_position.get(len(old_items), [])))
+
+
+def _check_items_take_effect(chosen: Sequence[Pair]) -> None:
+    """Reject a new item such as ``paths[0]`` beside ``paths=/a,/b``, because Spring reads only the latter."""
+    for pair in chosen:
+        parent = pair.parent.target if pair.parent is not None else None
+        if pair.is_item and pair.change == ADDED and parent is not None and parent.scalar is not None:
+            reason = Phrase(
+                "the target defines this list as a single value, so Spring would ignore the new item; also "
+                "promote the removal of that value, or edit it instead"
+            )
+            raise _make_unsafe_error(reason)
 
 
 def _make_target(pair: Pair) -> Key:

@@ -33,6 +33,8 @@ GARBLED_IN_PROPERTIES: Final = re.compile(r"[^\x00-\x7f\S]")
 Spring Boot reads properties as Latin-1. Spring Cloud Alibaba first escapes other non-ASCII characters, but it
 skips whitespace.
 """
+NON_ASCII: Final = re.compile(r"[^\x00-\x7f]")
+"""Matches the characters that Spring Boot garbles if it reads properties itself, as from a mounted file."""
 
 
 class Splice(NamedTuple):

@@ -579,7 +579,7 @@ class ConfigEditor:
             only_proposes=only_proposes,
             proposal=self._center.catalog.proposals.get(key),
             share=share,
-            is_promotion=bool(request.get_text("compared")),
+            is_promotion=bool(request.get_text("compared") or request.get_text("from_namespace")),
         )
         return await self._renderer.render_large_page(
             "config_edit.html",

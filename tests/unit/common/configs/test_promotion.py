@@ -200,11 +200,11 @@ def test_a_document_that_another_profile_shares_is_not_changed():
         ("json", '{"userId": 1}', "user_id", "2", '{"userId": 1, "user_id": 2}'),
         ("yaml", "user.id: 1", "user_id", "2", "user.id: 1\nuser_id: 2"),
         ("yaml", "a: 1", "on", "0.0001", 'a: 1\n"on": "0.0001"'),
-        ("properties", "p[404]=a", "p[500]", "é\u3000", "p[404]=a\np[500]=é\\u3000"),
+        ("properties", "p[404]=é", "p[500]", "é\u3000", "p[404]=é\np[500]=é\\u3000"),
         ("json", '{"a.b": 1}', "a.b", "2", '{"a.b": 2}'),
         ("json", '{"a": 1}', "b.c", "x", '{"a": 1, "b": {"c": "x"}}'),
         ("properties", "a = 1\r\n", "a", " c:\\x", "a = \\ c:\\\\x\r\n"),
-        ("properties", "a.b=1\nz=1\n", "a.c", "中", "a.b=1\na.c=中\nz=1\n"),
+        ("properties", "a.b=1\nz=1\n", "a.c", "中", "a.b=1\na.c=\\u4e2d\nz=1\n"),
     ],
 )
 def test_setting_a_key_quotes_the_value_as_needed(config_type, before, key, value, after):
@@ -359,3 +359,20 @@ def test_promoting_any_subset_of_differences_changes_exactly_those_keys(config_t
         assert "\r\n" not in target or "\n" not in result.replace("\r\n", "")
         promoted += len(chosen)
     assert promoted > 2 * rounds
+
+
+@pytest.mark.parametrize("value", ["/login,/pay", ""])
+def test_an_item_is_not_added_beside_a_comma_separated_list(value):
+    source, target = "w[0]=/login\nw[1]=/hook\n", f"w={value}\n"
+    with pytest.raises(Problem, match="Spring would ignore the new item"):
+        promote_keys(source, target, "w[1]", "properties")
+    assert promote_keys(source, target, "w", "properties") == source
+
+
+@pytest.mark.parametrize(
+    ("rest", "written"),
+    [("", r"M\u00fcller"), ("# 注\nb=caf\\u00e9\n", r"M\u00fcller"), ("b=café\n", "Müller")],
+)
+def test_properties_are_escaped_unless_the_file_is_written_in_utf8(rest, written):
+    edited = set_value(KeyedContent(f"a=x\n{rest}".encode(), "properties"), "a", "Müller")
+    assert edited.decode() == f"a={written}\n{rest}"

@@ -19,6 +19,8 @@ from rollbook_common.configs.text_replacement import Replacement
         ("yaml", "a: ${HOST:redis}", "redis", "cache", ""),
         ("yaml", "r: [a, old]", "old", "b, c", "not be read as written"),
         ("properties", "a=old", "old", "a\u3000b", "not be read as written"),
+        ("properties", "a=old\nb=caf\\u00e9", "old", "密码", "not be read as written"),
+        ("properties", "a=old", "old", "密码", ""),
         ("text", "10.0.0.1\n10.0.0.15", "10.0.0.1", "10.0.0.2", "line 2 begins or ends inside a number"),
         ("text", "110.0.0.1", "10.0.0.1", "10.0.0.2", "inside a number"),
         ("text", "0.5", "5", "6", "inside a number"),

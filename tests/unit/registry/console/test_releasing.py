@@ -267,6 +267,13 @@ async def test_the_review_of_a_promotion_warns_of_an_override_and_hides_the_edit
         assert '<details id="draft">' in page
 
 
+async def test_replacing_the_entire_content_also_hides_the_editor(registry, ann):
+    await put(registry, "a: 2\n", "app.yaml?namespace=test")
+    await put(registry, "a: 1\n")
+    for page in (await ann.open(f"{APP}/edit?from_namespace=test"), await ann.submit(step="review")):
+        assert '<details id="draft">' in page
+
+
 @pytest.mark.parametrize("query", ["from=public&to=prod", "from=prod&to=public"])
 async def test_a_comparison_does_not_tell_whether_an_unreadable_configuration_exists(start, query):
     registry = await start_with_team(start)
