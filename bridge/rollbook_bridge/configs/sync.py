@@ -89,6 +89,11 @@ class _Config:
     deletion_was_pushed: bool = False
 
 
+def _describe_failure(namespace: _Namespace, problem: Problem) -> str:
+    summary = "missing read permission for" if problem.code == "forbidden" else "cannot list"
+    return f"{summary} the configurations in the namespace {namespace.name}: {problem.detail}"
+
+
 class ConfigSync:
     """Copies the namespaces in ``--configs``, and merges Dubbo's mappings wherever services are copied."""
 
@@ -143,9 +148,9 @@ class ConfigSync:
             for namespace in self._namespaces.values():
                 try:
                     await self._list(namespace)
-                except Problem:
+                except Problem as problem:
                     if namespace.policy.direction:
-                        raise
+                        raise Problem(problem.code, _describe_failure(namespace, problem)) from None
             if self._configs:
                 await self._remote.connect(lambda _: None)
             for key in sorted(self._configs):
@@ -203,7 +208,7 @@ class ConfigSync:
                 delay = max(delay, UNAVAILABLE_DELAY)
                 if not namespace.error:
                     log.info("dubbo_mappings_not_merged", namespace=namespace.name, detail=problem.detail)
-            namespace.error = f"cannot list the configurations in {namespace.name}: {problem.detail}"
+            namespace.error = _describe_failure(namespace, problem)
         namespace.next_poll = time.monotonic() + delay
 
     async def _list(self, namespace: _Namespace) -> None:

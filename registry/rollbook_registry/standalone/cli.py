@@ -98,9 +98,14 @@ def _check_files(nacos: environment.NacosEnvironment, settings: StandaloneSettin
     from rollbook_registry.app import file_checks  # noqa: PLC0415  # not needed by a running registry
 
     logs.configure_logging("error", settings.log_format)
-    environment.choose_password(nacos, settings)
+    _print_warnings(nacos, settings, environment.choose_password(nacos, settings))
     # The registry's own check would reject a short password.
     file_checks.check_files(dataclasses.replace(settings, nacos_admin_password_file=None))
+
+
+def _print_warnings(nacos: environment.NacosEnvironment, settings: StandaloneSettings, password: str) -> None:
+    for warning in environment.find_warnings(nacos, settings, password):
+        click.echo(f"Warning: {warning}")
 
 
 def _run(nacos: environment.NacosEnvironment, username: str, settings: StandaloneSettings) -> None:
@@ -111,8 +116,7 @@ def _run(nacos: environment.NacosEnvironment, username: str, settings: Standalon
             Path(port_file).write_text(str(settings.http_port), "ascii")
     with _exit_on_error():
         password = environment.choose_password(nacos, settings)
-        for warning in environment.find_warnings(nacos, settings, password):
-            click.echo(f"Warning: {warning}")
+        _print_warnings(nacos, settings, password)
         make_data_directory(settings.data_dir)
         pending = []
         for mount in first_import.list_mounts(nacos.home):

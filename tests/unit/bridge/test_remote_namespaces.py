@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
@@ -134,12 +136,16 @@ async def test_a_denied_namespace_does_not_stop_the_others(
         await nacos.publish(nacos.config()._replace(namespace=namespace), "a: 1")
         client.put(Entry(namespace=namespace, service="ours", ip="127.0.0.8", port=80))
     fake_nacos.denied |= {denied} if can_list_namespaces else {denied, "/v1/console/namespaces"}
-    bridge = await local_only.bridge(
+    flags = (
         f"--remote={nacos.address}",
         f"--namespaces={denied},{allowed}",
         f"--configs={denied}=import,{allowed}=import",
-        ready=False,
     )
+    status, _, errors = await local_only.dry_run(*flags)
+    assert status != 0
+    assert re.search(rf"completely: missing read permission for [\w ]+ namespace {denied}:", errors)
+
+    bridge = await local_only.bridge(*flags, ready=False)
 
     def wait_for_copies(count):
         expected = {

@@ -571,6 +571,7 @@ def test_check_config_requires_the_same_password_as_a_start(process):
     assert PASSWORD in process.fail("--check-config", NACOS_AUTH_ENABLE="true")
     process.mount("password", "short")
     process.launch("--check-config", NACOS_AUTH_ENABLE="true", **{f"{PASSWORD}_FILE": "password"})
+    assert "Warning: The administrator's password is short" in process.read_until("the settings are valid")
     assert process.process.wait(TIMEOUT) == 0
 
 
