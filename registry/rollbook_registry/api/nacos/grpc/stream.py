@@ -214,6 +214,14 @@ class NacosStream:
             if self._checks_since_reset > 1:
                 self.force_to_move("the client ignored the request to reconnect")
 
+    def confirm_setup(self) -> None:
+        """Send the response headers, even if there is no message for the client yet.
+
+        The Rust SDK watches a stream only after it has received the headers. Without them, it would not
+        notice that the registry has restarted, and it would never register its instances again.
+        """
+        self._call.send_headers()
+
     def refuse_setup(self) -> None:
         self._call.finish_call(GrpcStatus.OK)
         self.handle_end("")

@@ -123,7 +123,9 @@ class StreamTable:
         """Set up a stream from its first message, or close the stream if the setup is rejected."""
         self._end_setup(stream)
         try:
-            if not self._set_up_connection(stream, data):
+            if self._set_up_connection(stream, data):
+                stream.confirm_setup()
+            else:
                 stream.refuse_setup()
         except Problem as problem:
             stream.terminate_stream(problem.detail)
