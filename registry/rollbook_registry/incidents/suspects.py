@@ -10,6 +10,7 @@ from rollbook.errors import Problem
 from rollbook_common.api.failures import FailureReport
 from rollbook_common.api.timeline import CONFIG, PODS_FAILING, Suspect, Suspects
 from rollbook_common.program.pacing import paced, run_paced
+from rollbook_registry.auth.core.config_access import is_dubbo_metadata
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
 from rollbook_registry.discovery.outage_detection import is_available
 from rollbook_registry.incidents.core.failing_services import find_failing_services
@@ -105,7 +106,8 @@ class SuspectFinder:
         periods |= {config: (0.0, math.inf) for uid, config in usage.pod_configs if uid in uids}
         suspects = []
         async for key, reached in paced(periods.items()):
-            if self._configs.access.can_read(viewer, key):
+            # Every Dubbo provider publishes metadata when it starts, even if it runs on a laptop.
+            if not is_dubbo_metadata(key) and self._configs.access.can_read(viewer, key):
                 with contextlib.suppress(Problem):  # The records may be being reloaded.
                     suspects += self._check_config(viewer, key, failing.times, reached)[:1]
         return suspects

@@ -107,6 +107,16 @@ async def test_a_bad_image_comes_before_an_earlier_change(registry, pods, state)
     assert await list_rollouts(registry) == ["rolled_out", "rollout_undone"]
 
 
+async def test_the_metadata_that_dubbo_publishes_is_not_a_suspect(registry, pods):
+    names = "orders.yml", "shop.Orders:::provider:orders"
+    for name, version in itertools.product(names, "12"):
+        await put(registry, name, f"version: {version}")
+    uid = await pods.run_pod("orders", services=["orders"], state=CRASHING)
+    for name in names:
+        await read_at_startup(registry, uid, name)
+    assert await list_suspects(registry) == [("orders.yml", 1)]
+
+
 @pytest.mark.parametrize("second_image", ["app:2", "app:3"])
 async def test_the_undo_skips_a_revision_that_also_failed(registry, pods, second_image):
     await pods.run_pod("orders", services=["orders"], age=600)

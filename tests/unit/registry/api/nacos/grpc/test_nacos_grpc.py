@@ -66,14 +66,18 @@ async def test_server_check_needs_no_connection_setup(connect):
     assert body == OK | {"supportAbilityNegotiation": True}
 
 
-async def test_a_stream_receives_its_headers_before_any_message(connect):
-    # Like the Rust SDK, this client sends no ability table, so its setup is not acknowledged.
-    raw = await connect(set_up=False)
-    raw.call = await raw.stream()
-    await raw.say("ConnectionSetupRequest")
-    async with asyncio.timeout(TIMEOUT):
-        await raw.call.initial_metadata()
-    assert (await raw.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
+async def test_a_stream_receives_its_headers_before_any_message(start):
+    registry = await start(nacos_grpc=True, grpc_port=0, nacos_detect_after=NEVER)
+    raw = RawGrpcClient(registry.server.grpc_port)
+    try:
+        # Like the Rust SDK, this client sends no ability table, so its setup is not acknowledged.
+        raw.call = await raw.stream()
+        await raw.say("ConnectionSetupRequest")
+        async with asyncio.timeout(TIMEOUT):
+            await raw.call.initial_metadata()
+        assert (await raw.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
+    finally:
+        await raw.close()
 
 
 async def test_request_without_connection_setup_is_rejected(connect):
