@@ -18,10 +18,11 @@ from rollbook.protocol import PodDetails, PodProblem
 from rollbook_common.api.failures import CANNOT_START, CRASHED, NOT_READY
 from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
+from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_common.kubernetes.pod_report_format import ReportedState
 from rollbook_common.kubernetes.pods import awaits_readiness_gate
-from rollbook_operator.core.pod_annotations import parse_annotations
+from rollbook_operator.core.pod_annotations import METADATA_PREFIX, PREFIX, parse_annotations
 from rollbook_operator.core.pod_report_builder import has_lost_readiness, read_pod_state
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ _ORDINARY_WAITS: Final = frozenset(
 )
 _REPLICA_SET_OWNERS: Final = {"pod-template-hash": "deployment", "rollouts-pod-template-hash": "rollout"}
 _TEMPLATE_FIELDS: Final = ("volumes", "serviceAccountName", "securityContext", "nodeSelector", "tolerations")
+_OWN_ANNOTATIONS: Final = (PREFIX, METADATA_PREFIX, SERVICES_PREFIX)
 _TOKEN_VOLUME: Final = re.compile(r"kube-api-access-\w+")
 
 
@@ -91,9 +93,12 @@ def _hash_template(pod: _Object, containers: list[_Object], revision: str) -> st
     """Hash a pod's spec, without the parts that differ between pods even if nobody has changed the spec."""
     # The drain hook contains a random secret.
     without_hooks = [{**each, "lifecycle": None} for each in containers]
-    text = msgspec.json.encode(
-        [without_hooks, *map(pod["spec"].get, _TEMPLATE_FIELDS)], order="sorted"
-    ).decode()
+    # Rollbook's annotations configure the sidecar, so changing one can break a pod. Other annotations are
+    # omitted, because `kubectl rollout restart` and network plugins write them.
+    annotations = pod["metadata"].get("annotations") or {}
+    requested = {name: value for name, value in annotations.items() if name.startswith(_OWN_ANNOTATIONS)}
+    parts = [without_hooks, requested, *map(pod["spec"].get, _TEMPLATE_FIELDS)]
+    text = msgspec.json.encode(parts, order="sorted").decode()
     # A StatefulSet's volume claims contain the pod's name, and tracing agents inject the ReplicaSet's name.
     text = text.replace(pod["metadata"]["name"], "").replace(revision, "")
     return _hash_text(_TOKEN_VOLUME.sub("", text))

@@ -7,6 +7,7 @@ from tests.support.kubernetes.injected_pods import SETTINGS, apply
 from tests.support.registry.workloads import format_age, make_pod
 
 from rollbook_operator.core.pod_details import MAX_START_TIME, MAX_WARM_UP, RECOVERY_TIME, read_pod_details
+from rollbook_operator.trust.delivery import BUNDLE_ANNOTATION
 from rollbook_operator.webhook.core.injection import inject_sidecar
 
 
@@ -19,6 +20,22 @@ def test_only_a_changed_spec_changes_the_template():
     restarted["spec"] |= {"nodeName": "other", "initContainers": [{"name": "rollbook-sidecar"}]}
     changed["spec"]["containers"][0]["env"] = [{"name": "JAVA_OPTS", "value": "-Xmx1m"}]
     assert read(make_pod("orders")).template == read(restarted).template != read(changed).template
+
+
+@pytest.mark.parametrize(
+    ("name", "is_change"),
+    [
+        ("rollbook.io/configs", True),
+        ("services.rollbook.io/admin", True),
+        ("kubectl.kubernetes.io/restartedAt", False),
+        ("status.rollbook.io/warnings", False),
+        (BUNDLE_ANNOTATION, False),
+    ],
+)
+def test_an_annotation_changes_the_template_only_if_it_configures_rollbook(name, is_change):
+    annotated = make_pod("orders", "bbb")
+    annotated["metadata"]["annotations"] = {name: "1"}
+    assert (read(annotated).template != read(make_pod("orders")).template) == is_change
 
 
 def test_the_webhook_does_not_make_a_restart_look_like_a_change():
