@@ -187,8 +187,9 @@ async def test_restoring_the_oldest_of_many_large_versions(meter):
     ids=["keys", "items", "properties"],
 )
 async def test_comparing_and_promoting_the_most_keys(meter, name, line):
+    # Promoting 500 list items adds them to the target, which must stay below the limit of 35,000 values.
     for namespace, value in (("test", "x"), ("public", "y")):
-        text = "".join(line.format(n=n, v=value) for n in range(23_000 if "[" in line else 34_900))
+        text = "".join(line.format(n=n, v=value) for n in range(23_000 if "[" in line else 34_400))
         await meter.send("PUT", f"/configs/{name}?namespace={namespace}", text.encode())
     await meter.send("GET", "/console/configs")
     assert b'name="take"' in await meter.check_page(f"{CONFIGS}/{name}/diff?from_namespace=test")
