@@ -150,7 +150,8 @@ class ConfigSync:
                     await self._list(namespace)
                 except Problem as problem:
                     if namespace.policy.direction:
-                        raise Problem(problem.code, _describe_failure(namespace, problem)) from None
+                        detail = _describe_failure(namespace, problem)
+                        raise Problem(problem.code, detail, field=problem.field) from None
             if self._configs:
                 await self._remote.connect(lambda _: None)
             for key in sorted(self._configs):
