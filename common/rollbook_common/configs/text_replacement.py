@@ -100,7 +100,7 @@ class Replacement(NamedTuple):
         return None
 
     def _is_read_as_written(self, old: Node, new: Node, side: KeyedContent) -> bool:
-        if side.type == "properties" and not self.new.isascii():
+        if side.type == "properties":
             # A file that already uses escapes is probably read as Latin-1.
             garbled = NON_ASCII if side.uses_unicode_escapes else GARBLED_IN_PROPERTIES
             if garbled.search(self.new):

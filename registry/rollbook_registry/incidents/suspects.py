@@ -106,7 +106,8 @@ class SuspectFinder:
         periods |= {config: (0.0, math.inf) for uid, config in usage.pod_configs if uid in uids}
         suspects = []
         async for key, reached in paced(periods.items()):
-            # Every Dubbo provider publishes metadata when it starts, even if it runs on a laptop.
+            # Dubbo providers publish their metadata automatically at startup, including providers on laptops.
+            # Nobody has changed anything in that case, so there is nothing to roll back.
             if not is_dubbo_metadata(key) and self._configs.access.can_read(viewer, key):
                 with contextlib.suppress(Problem):  # The records may be being reloaded.
                     suspects += self._check_config(viewer, key, failing.times, reached)[:1]
