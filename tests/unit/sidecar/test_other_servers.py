@@ -5,9 +5,9 @@ from __future__ import annotations
 import ipaddress
 import socket
 import struct
-import sys
 
 import pytest
+from tests.support.platforms.markers import requires_proc
 
 from rollbook_common.net.nacos_servers import NacosServer
 from rollbook_sidecar import other_servers
@@ -51,9 +51,8 @@ def test_an_unusual_port_is_reported_only_at_a_watched_address(find):
     assert find(*rows, watched=[NacosServer("10.0.0.2", 80)]) == ["10.0.0.2:1080"]
 
 
-if sys.platform == "linux":
-
-    def test_the_tables_of_this_kernel_are_understood():
-        with socket.create_server(("127.0.0.5", 0)) as server, socket.create_connection(server.getsockname()):
-            port = server.getsockname()[1]
-            assert NacosServer("127.0.0.5", port) in other_servers._list_destinations([port])
+@requires_proc
+def test_the_tables_of_this_kernel_are_understood():
+    with socket.create_server(("127.0.0.5", 0)) as server, socket.create_connection(server.getsockname()):
+        port = server.getsockname()[1]
+        assert NacosServer("127.0.0.5", port) in other_servers._list_destinations([port])
