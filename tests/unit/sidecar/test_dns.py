@@ -18,6 +18,7 @@ from dns import flags, rcode
 from tests.support.kubernetes.rollbook_processes import until as poll
 from tests.support.nacos.migration_cli import Cli
 from tests.support.network.ports import free_port
+from tests.support.platforms.markers import requires_loopback_range
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.logins import CHEAP
 from tests.support.registry.servers import starter
@@ -155,15 +156,14 @@ async def test_a_name_above_a_service_exists(scene):
     assert await codes("a", "c", "b.pay", "pay.other.ns") == {rcode.NXDOMAIN}
 
 
-if sys.platform == "linux":  # Other systems have only one loopback address.
-
-    @pytest.mark.parametrize("host", ["0.0.0.0", "::"])
-    async def test_a_wildcard_listener_responds_from_the_address_that_was_asked(tmp_path, host):
-        async with starter(tmp_path) as start, Scene().running(await start(), dns_host=host) as scene:
-            query = dns.message.make_query("rollbook", "NS")
-            response = await dns.asyncquery.udp(query, "127.0.0.2", port=scene.port, timeout=TIMEOUT)
-        assert str(response.answer[0]) == "rollbook. 1 IN NS 127-0-0-2.addr.rollbook."
-        assert str(response.additional[0]) == "127-0-0-2.addr.rollbook. 1 IN A 127.0.0.2"
+@requires_loopback_range
+@pytest.mark.parametrize("host", ["0.0.0.0", "::"])
+async def test_a_wildcard_listener_responds_from_the_address_that_was_asked(tmp_path, host):
+    async with starter(tmp_path) as start, Scene().running(await start(), dns_host=host) as scene:
+        query = dns.message.make_query("rollbook", "NS")
+        response = await dns.asyncquery.udp(query, "127.0.0.2", port=scene.port, timeout=TIMEOUT)
+    assert str(response.answer[0]) == "rollbook. 1 IN NS 127-0-0-2.addr.rollbook."
+    assert str(response.additional[0]) == "127-0-0-2.addr.rollbook. 1 IN A 127.0.0.2"
 
 
 async def test_a_large_response_fills_the_datagram_and_is_complete_over_tcp(scene):
