@@ -22,6 +22,7 @@ from scenes.volumes import volumes
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 ANNOTATED = {"rollbook.io/nacos-client": "dubbo"}
+HA = (f"--values={CHART / 'values-ha.yaml'}", *etcd.SLOW_DISK)
 
 
 @pytest.fixture(scope="module")
@@ -34,9 +35,8 @@ def files(cluster, tmp_path_factory):
 def dubbo(files, cluster, images, kubectl, helm, namespace):
     """Return a function that installs the chart, and puts two providers and the consumers under load."""
 
-    def dubbo(annotations, *more_values):
-        values = [f"--values={CHART / name}" for name in ("values-nacos.yaml", *more_values)]
-        stack.enter_context(installed(helm, *values))
+    def dubbo(annotations, *options):
+        stack.enter_context(installed(helm, f"--values={CHART / 'values-nacos.yaml'}", *options))
         provider = dubbo_provider(files, annotations, replicas=2)
         return under_load(Stage(kubectl, namespace), provider, *dubbo_consumers(files, annotations))
 
@@ -44,7 +44,7 @@ def dubbo(files, cluster, images, kubectl, helm, namespace):
         yield dubbo
 
 
-@pytest.mark.parametrize("more", [(), ("values-ha.yaml",)], ids=["single", "replicated"])
+@pytest.mark.parametrize("more", [(), HA], ids=["single", "replicated"])
 def test_dubbo_calls_follow_a_readiness_failure_rolling_updates_and_a_scale_down(cluster, dubbo, more):
     if more:
         etcd.load_etcd_image(cluster)
