@@ -23,6 +23,7 @@ from tests.support.console.html_client import visitor
 from tests.support.platforms.markers import requires_proc
 from tests.support.programs.cpu_time import measure_slowdown
 from tests.support.programs.processes import RegistryProcess
+from tests.support.registry.expensive_requests import MAX_STALL_MS
 
 pytestmark = [
     requires_proc,
@@ -57,7 +58,7 @@ class Meter:
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         return lambda: self.send("POST", f"{CONFIGS}/{name}/edit", body, **headers)
 
-    async def check(self, label, action, *, max_added_mib=MAX_ADDED_MIB):
+    async def check(self, label, action, *, max_added_mib=MAX_ADDED_MIB, max_stall=MAX_STALL):
         """Assert that an action stays within the limits, and return its result."""
         for _ in range(ATTEMPTS):
             (self._proc / "clear_refs").write_text("5")  # resets the peak
@@ -71,7 +72,7 @@ class Meter:
             stall, added = await probe, self._read_mib("VmHWM") - before
             print(f"{label}: stalled for {stall * 1000:.0f} ms and added {added:.0f} MiB")
             assert added <= max_added_mib, label
-            if stall <= MAX_STALL * measure_slowdown():
+            if stall <= max_stall * measure_slowdown():
                 return result
         pytest.fail(f"{label} stalled the event loop for {stall:.2f} s")
 
@@ -166,7 +167,10 @@ async def test_concurrent_requests_do_not_multiply_the_memory(meter):
             *(review() for _ in range(16)), *(meter.send("GET", "/configs/a.txt/diff") for _ in range(8))
         )
 
-    await meter.check("24 requests", send_all, max_added_mib=2 * MAX_ADDED_MIB)
+    # A health check can wait behind any number of these requests, depending on the order in which they
+    # arrive. The limit is therefore the sum of their individual budgets.
+    max_stall = 24 * MAX_STALL_MS / 1000
+    await meter.check("24 requests", send_all, max_added_mib=2 * MAX_ADDED_MIB, max_stall=max_stall)
 
 
 @pytest.mark.thorough
