@@ -119,7 +119,7 @@ def files(cluster, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def rollbook(cluster, images, kubectl, helm, tmp_path_factory):
+def cli(cluster, images, kubectl, helm, tmp_path_factory):
     """Install the release, import the configurations, and yield a function that runs the CLI."""
 
     def run(*arguments, **options):
@@ -142,7 +142,7 @@ def rollbook(cluster, images, kubectl, helm, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def old_server(rollbook, kubectl, images):
+def old_server(cli, kubectl, images):
     kubectl.apply(manifest("Namespace", INFRA), manifest("Namespace", SHOP))
     find = ("get", "serviceaccount", "default", "--ignore-not-found")
     for name in (INFRA, SHOP):
@@ -203,13 +203,13 @@ def list_warnings(stage, reason=None):
     return [event["message"] for event in events if event["reportingComponent"] == "rollbook.io/operator"]
 
 
-def test_applications_move_completely_and_move_back(files, rollbook, old_server, shop):
+def test_applications_move_completely_and_move_back(files, cli, old_server, shop):
     def read_greetings(ips):
         return {post(ips[name], GREETING_PORT, "/greeting")[1] for name in ("gateway", PROVIDER)}
 
     def is_registered(ip, service, namespace):
         with contextlib.suppress(Exception):
-            return ip in rollbook("get", service, "-n", namespace)
+            return ip in cli("get", service, "-n", namespace)
 
     ips = deploy_and_list_ips(shop, applications(files, is_annotated=True))
     assert read_greetings(ips) == {"Rollbook"}
@@ -217,7 +217,7 @@ def test_applications_move_completely_and_move_back(files, rollbook, old_server,
     # Each client has kept its namespace, although the first rule for these pods names another.
     for name, namespace in (("gateway", "public"), (PROVIDER, "dev"), ("orders", "public")):
         wait_until(lambda n=name, ns=namespace: is_registered(ips[n], n, ns), what=name)
-    assert PROVIDER in rollbook("config", "get", "shop.Greeter", "--group=mapping", "-n", "dev")
+    assert PROVIDER in cli("config", "get", "shop.Greeter", "--group=mapping", "-n", "dev")
     assert old_server.list_clients().isdisjoint(ips.values())
     assert list_warnings(shop) == []
 
@@ -227,7 +227,7 @@ def test_applications_move_completely_and_move_back(files, rollbook, old_server,
     wait_until(lambda: old_server.list_clients() >= set(ips.values()), what="all clients return")
 
 
-def test_a_client_with_an_ip_address_is_named_and_still_becomes_ready(files, rollbook, old_server, shop):
+def test_a_client_with_an_ip_address_is_named_and_still_becomes_ready(files, cli, old_server, shop):
     created_at = time.monotonic()
     client = go_client("by-ip", files, {NACOS_CLIENT: "spring"}, f"{old_server.ip}:8848")
     own_address = {
@@ -240,22 +240,22 @@ def test_a_client_with_an_ip_address_is_named_and_still_becomes_ready(files, rol
     print(f"After {time.monotonic() - created_at:.0f} s: {note}")
     assert f"{old_server.ip}:9848 (nacos.infra.svc.cluster.local)" in note
     assert "sets spring.cloud.nacos.discovery.server-addr" in list_warnings(shop, "InjectionWarning")[0]
-    assert f"another Nacos server at {old_server.ip}:9848" in rollbook("doctor")
+    assert f"another Nacos server at {old_server.ip}:9848" in cli("doctor")
     # The pod has no probe and registers nothing with Rollbook, so its readiness gate has to time out.
     shop.wait_for_rollout("by-ip")
     assert "timed out" in list_warnings(shop, "NotRegistered")[0]
 
 
-def test_the_command_in_a_denial_grants_access(rollbook, shop):
+def test_the_command_in_a_denial_grants_access(cli, shop):
     def read():
         query = "tenant=payments&group=DEFAULT_GROUP&dataId=limits.json"
         return shop.request("reader", f"http://nacos.infra:8848/nacos/v1/cs/configs?{query}")[0]
 
-    rollbook("config", "put", "limits.json", "-", "-n", "payments", input="[]")
+    cli("config", "put", "limits.json", "-", "-n", "payments", input="[]")
     shop.pod("reader", "orders.py", {NACOS_CLIENT: "other", "rollbook.io/readiness-gate": "false"})
     assert read() == 403
     (note,) = wait_until(lambda: list_warnings(shop, "AccessDenied"), what="an Event", every=1)
-    rollbook(*shlex.split(note.partition("run: rollbook ")[2]))
+    cli(*shlex.split(note.partition("run: rollbook ")[2]))
     assert read() == 200
 
 
