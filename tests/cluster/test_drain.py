@@ -101,10 +101,11 @@ def test_no_requests_fail_during_a_liveness_probe_restart(stage, kubectl):
     assert stage.request("caller", f"http://{ip}:8080/sick", method="POST")[0] == 200
 
     def has_recovered():
-        since = event_reasons(kubectl, victim)[len(before) :]
-        return "application_down" in since and since[-1] == "application_up"
+        health = [seen.instances.get(ip) for seen in stage.seen("caller")[listed:]]
+        return False in health and health[-1]
 
-    wait_until(has_recovered, what="the instance fails and recovers")
+    wait_until(has_recovered, what="the caller sees the instance fail and recover")
+    assert "application_down" in event_reasons(kubectl, victim)[len(before) :]
     assert all(ip in seen.instances for seen in stage.seen("caller")[listed:]), "never removed"
     (now,) = (p for p in stage.pods("orders") if p["status"]["podIP"] == ip)
     (status,) = now["status"]["containerStatuses"]
