@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import shlex
 import time
 import urllib.error
@@ -33,13 +34,14 @@ from scenes.java_pods import (
     under_load,
 )
 from scenes.production import manifest, production_release
-from scenes.release import RELEASE_NAMESPACE
+from scenes.release import RELEASE_NAMESPACE, upgrade
 from scenes.stage import POD_SECURITY, Stage, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 INFRA, SHOP = "infra", "shop"
 OTHER_PORT = 18848
+CONFIGS = "http://nacos.infra:8848/nacos/v1/cs/configs"
 ROUTES = {"spring.cloud.gateway.routes": [{"id": "who", "uri": "lb://orders", "predicates": ["Path=/who"]}]}
 BLOCK_EVERYTHING = [{"resource": "who", "count": 0}]
 
@@ -246,17 +248,45 @@ def test_a_client_with_an_ip_address_is_named_and_still_becomes_ready(files, cli
     assert "timed out" in list_warnings(shop, "NotRegistered")[0]
 
 
+def start_client(stage, name):
+    stage.pod(name, "orders.py", {NACOS_CLIENT: "other", "rollbook.io/readiness-gate": "false"})
+
+
+def wait_for_denial(stage, pod):
+    def list_denials():
+        return [note for note in list_warnings(stage, "AccessDenied") if f"({pod})" in note]
+
+    (note,) = wait_until(list_denials, what=f"an Event for {pod}", every=1)
+    return note
+
+
 def test_the_command_in_a_denial_grants_access(cli, shop):
-    def read():
-        query = "tenant=payments&group=DEFAULT_GROUP&dataId=limits.json"
-        return shop.request("reader", f"http://nacos.infra:8848/nacos/v1/cs/configs?{query}")[0]
+    def publish():
+        query = "tenant=dev&group=DEFAULT_GROUP&dataId=stock.json&content=7"
+        return shop.request("writer", f"{CONFIGS}?{query}", method="POST")[0]
+
+    start_client(shop, "writer")
+    assert publish() == 403
+    cli(*shlex.split(wait_for_denial(shop, "writer").partition("run: rollbook ")[2]))
+    assert publish() == 200
+    assert cli("config", "get", "stock.json", "-n", "dev").strip() == "7"
+
+
+def test_the_chart_value_in_a_denial_grants_access(cli, shop, helm):
+    def read(pod):
+        return shop.request(pod, f"{CONFIGS}?tenant=payments&group=DEFAULT_GROUP&dataId=limits.json")[0]
 
     cli("config", "put", "limits.json", "-", "-n", "payments", input="[]")
-    shop.pod("reader", "orders.py", {NACOS_CLIENT: "other", "rollbook.io/readiness-gate": "false"})
-    assert read() == 403
-    (note,) = wait_until(lambda: list_warnings(shop, "AccessDenied"), what="an Event", every=1)
-    cli(*shlex.split(note.partition("run: rollbook ")[2]))
-    assert read() == 200
+    start_client(shop, "reader")
+    assert read("reader") == 403
+    note = wait_for_denial(shop, "reader")
+    (rule,) = re.findall(r'append "(.+?)" to the chart value kubernetesNamespaces', note)
+    values = json.loads(helm("get", "values", "rollbook", "--output=json", namespace=RELEASE_NAMESPACE))
+    rules = json.dumps([*values["kubernetesNamespaces"], rule])
+    upgrade(helm, "--reset-then-reuse-values", f"--set-json=kubernetesNamespaces={rules}")
+    shop.wait_for_webhook()
+    start_client(shop, "restarted")
+    wait_until(lambda: read("restarted") == 200, what="the restarted application reads the configuration")
 
 
 def test_a_rolling_update_without_a_readiness_probe_fails_no_call(files, shop):
