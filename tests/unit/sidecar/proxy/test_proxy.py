@@ -675,6 +675,7 @@ async def test_failing_instance_is_ejected(proxy):
 async def test_file_descriptor_exhaustion_ejects_no_instance(proxy):
     async with Backend() as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
         await client.ask(b"OPTIONS /proxy/orders HTTP/1.1\r\nHost: localhost\r\nMax-Forwards: 0\r\n\r\n")
+        await caller.get("/services/orders")  # Connecting to the registry also needs a file descriptor.
         with no_descriptors():
             for _ in range(10):
                 head, body = await client.ask(GET)
