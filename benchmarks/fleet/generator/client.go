@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -42,8 +43,6 @@ type connection struct {
 	setupAck chan struct{}
 	isActive atomic.Bool // It is set by each push, which postpones the next health check.
 	isMoving atomic.Bool // It is set when the client reconnects although this connection still works.
-
-	checkedList []byte
 }
 
 // run keeps the client connected, and calls onReady whenever all of its requests have succeeded.
@@ -122,12 +121,12 @@ func (c *connection) setUp(module string, deadline time.Time) error {
 	setup := c.encode("ConnectionSetupRequest", `{"clientVersion":"Nacos-Java-Client:v2.5.1","tenant":"`+namespace+
 		`","abilityTable":{},"labels":{"source":"sdk","module":"`+module+`"},"module":"internal"}`)
 	opened := make(chan struct{})
-	c.pushes = c.open("/BiRequestStream/requestBiStream", setup, time.Time{}, func(push []byte) {
+	c.pushes = c.open("/BiRequestStream/requestBiStream", setup, time.Time{}, func(push *payload) {
 		<-opened
 		c.handlePush(push)
 	})
 	close(opened)
-	if !bytes.Contains(response, []byte(`"supportAbilityNegotiation":true`)) {
+	if !bytes.Contains(response.body, []byte(`"supportAbilityNegotiation":true`)) {
 		time.Sleep(retryDelay)
 		return nil
 	}
@@ -154,7 +153,7 @@ func (c *connection) redo(pending []request) bool {
 					return false
 				}
 			} else if r.kind == "SubscribeServiceRequest" {
-				countList(response, r.application)
+				countList(response.list(), r.application)
 			}
 		}
 		if len(failed) == 0 {
@@ -192,7 +191,7 @@ func (c *connection) survives(delay time.Duration) bool {
 }
 
 // callWithRetries retries only a request that fails quickly, because a timeout uses up all of its time.
-func (c *connection) callWithRetries(r request) ([]byte, error) {
+func (c *connection) callWithRetries(r request) (*payload, error) {
 	began := time.Now()
 	for try := 1; ; try++ {
 		response, err := c.call(r)
@@ -202,25 +201,23 @@ func (c *connection) callWithRetries(r request) ([]byte, error) {
 	}
 }
 
-func (c *connection) call(r request) ([]byte, error) {
+func (c *connection) call(r request) (*payload, error) {
 	return c.callUntil(r, time.Now().Add(requestTimeout))
 }
 
-func (c *connection) callUntil(r request, deadline time.Time) ([]byte, error) {
-	message, err := c.invoke("/Request/request", c.encode(r.kind, r.body), deadline)
+func (c *connection) callUntil(r request, deadline time.Time) (*payload, error) {
+	response, err := c.invoke("/Request/request", c.encode(r.kind, r.body), deadline)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", r.kind, err)
 	}
-	kind, body := decode(message)
-	if kind == "ErrorResponse" || !bytes.Contains(body, []byte(`"resultCode":200`)) {
-		return nil, fmt.Errorf("%s: %.300s", r.kind, body)
+	if !response.isSuccess() {
+		return nil, fmt.Errorf("%s: %.300s", r.kind, response.body)
 	}
-	return body, nil
+	return response, nil
 }
 
-func (c *connection) handlePush(message []byte) {
-	kind, body := decode(message)
-	switch kind {
+func (c *connection) handlePush(push *payload) {
+	switch push.kind {
 	case "SetupAckRequest":
 		select {
 		case c.setupAck <- struct{}{}:
@@ -228,7 +225,7 @@ func (c *connection) handlePush(message []byte) {
 		}
 		return
 	case "NotifySubscriberRequest":
-		countPushedList(body)
+		countList(push.list(), push.list().application)
 	case "ConnectResetRequest":
 		c.isMoving.Store(true)
 		defer c.lose()
@@ -237,9 +234,8 @@ func (c *connection) handlePush(message []byte) {
 		return
 	}
 	c.isActive.Store(true)
-	id, _ := cutString(body, "requestId")
-	response := c.encode(kind[:len(kind)-len("Request")]+"Response",
-		`{"resultCode":200,"errorCode":0,"success":true,"requestId":"`+string(id)+`"}`)
+	response := c.encode(strings.TrimSuffix(push.kind, "Request")+"Response",
+		`{"resultCode":200,"errorCode":0,"success":true,"requestId":"`+push.requestID()+`"}`)
 	c.write(func() { c.writeMessage(c.pushes, response, false) })
 }
 

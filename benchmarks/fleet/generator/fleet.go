@@ -95,37 +95,44 @@ func (p *pod) start() {
 	pending.Wait()
 }
 
-// checkList returns an error unless the list contains every pod of the application, and all are usable.
-func checkList(body []byte, application int) error {
-	hosts, present := 0, 0
+// A list summarizes the instances in a response or a push.
+type list struct {
+	application, hosts, healthy, enabled int
+	present                              int // This is a bitmap of the application's pods.
+}
+
+func parseList(body []byte) *list {
+	name, _ := cutString(body, "name")
+	application, _ := strconv.Atoi(string(name[bytes.LastIndexByte(name, '-')+1:]))
+	l := &list{application: application}
 	for ip, rest := cutString(body, "ip"); len(ip) > 0; ip, rest = cutString(rest, "ip") {
-		hosts++
+		l.hosts++
 		if p := podsByIP[string(ip)]; p != nil && p.application() == application {
-			present |= 1 << (p.number % podsPerApplication)
+			l.present |= 1 << (p.number % podsPerApplication)
 		}
 	}
-	healthy := bytes.Count(body, []byte(`"healthy":true`))
-	enabled := bytes.Count(body, []byte(`"enabled":true`))
-	if present != 1<<podsPerApplication-1 || healthy != hosts || enabled != hosts {
+	l.healthy = bytes.Count(body, []byte(`"healthy":true`))
+	l.enabled = bytes.Count(body, []byte(`"enabled":true`))
+	return l
+}
+
+// checkList returns an error unless the list contains every pod of the application, and all are usable.
+func checkList(l *list, application int) error {
+	isComplete := l.application == application && l.present == 1<<podsPerApplication-1
+	if !isComplete || l.healthy != l.hosts || l.enabled != l.hosts {
 		return fmt.Errorf("a list of application %d has %d instances, of which %d are healthy and %d are enabled; "+
 			"at %s, the bitmap of its listed pods was %010b",
-			application, hosts, healthy, enabled, time.Now().UTC().Format(time.TimeOnly), present)
+			application, l.hosts, l.healthy, l.enabled, time.Now().UTC().Format(time.TimeOnly), l.present)
 	}
 	return nil
 }
 
-func countList(body []byte, application int) {
-	if err := checkList(body, application); err != nil {
+func countList(l *list, application int) {
+	if err := checkList(l, application); err != nil {
 		countError("incomplete_lists", err)
 	} else {
 		count("complete_lists", 1)
 	}
-}
-
-func countPushedList(body []byte) {
-	name, _ := cutString(body, "name")
-	application := must(strconv.Atoi(string(name[bytes.LastIndexByte(name, '-')+1:])))
-	countList(body, application)
 }
 
 // verifyServices looks up the services of each application on a connection of its first pod.
@@ -146,7 +153,7 @@ func verifyServices() {
 			for _, s := range services {
 				response, err := conn.callWithRetries(s.lookUp())
 				if err == nil {
-					err = checkList(response, s.application)
+					err = checkList(response.list(), s.application)
 				}
 				if err != nil {
 					countError("failed_final_lookups", err)

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log"
 	"net"
 	"strconv"
 	"sync"
@@ -45,7 +46,9 @@ type stream struct {
 	id        uint32
 	input     []byte
 	consumed  uint32
-	onMessage func([]byte) // If it is nil, the response stays in the input.
+	encoding  string
+	isUnary   bool
+	onMessage func(*payload) // The reader calls it, so a connection's messages are handled in order.
 	ended     chan error
 }
 
@@ -59,7 +62,7 @@ func (p *pod) openChannel(deadline time.Time) (*channel, error) {
 		}
 		c.socket, input = socket, bufio.NewReader(socket)
 	} else {
-		description := fmt.Sprint("dubbo=", *profile == "dubbo")
+		description := fmt.Sprintf("dubbo=%t&spring=%t", *profile == "dubbo", *profile == "spring")
 		ws, err := p.openWebSocket("/relay", "rollbook.v1.nacos-grpc", description, deadline)
 		if err != nil {
 			return nil, err
@@ -106,8 +109,8 @@ func (c *channel) write(produce func()) {
 }
 
 // open starts a stream with its first message. A stream with a deadline is a unary call.
-func (c *channel) open(path string, message []byte, deadline time.Time, onMessage func([]byte)) *stream {
-	s := &stream{onMessage: onMessage, ended: make(chan error, 1)}
+func (c *channel) open(path string, message []byte, deadline time.Time, onMessage func(*payload)) *stream {
+	s := &stream{isUnary: !deadline.IsZero(), onMessage: onMessage, ended: make(chan error, 1)}
 	headers := []string{
 		":authority", "127.0.0.1:9848", ":path", path, ":method", "POST", ":scheme", "http",
 		"content-type", "application/grpc", "te", "trailers", "user-agent", "grpc-java-netty/1.64.2",
@@ -117,7 +120,7 @@ func (c *channel) open(path string, message []byte, deadline time.Time, onMessag
 		s.id = c.nextID
 		c.nextID += 2
 		c.streams[s.id] = s
-		if !deadline.IsZero() {
+		if s.isUnary {
 			// The value differs between calls, so the server's HPACK table keeps changing.
 			remaining := max(1, time.Until(deadline).Microseconds()-int64(s.id%997))
 			headers = append(headers, "grpc-timeout", strconv.FormatInt(remaining, 10)+"u")
@@ -127,7 +130,7 @@ func (c *channel) open(path string, message []byte, deadline time.Time, onMessag
 			c.encoder.WriteField(hpack.HeaderField{Name: headers[i], Value: headers[i+1]})
 		}
 		c.framer.WriteHeaders(http2.HeadersFrameParam{StreamID: s.id, BlockFragment: c.block.Bytes(), EndHeaders: true})
-		c.writeMessage(s, message, !deadline.IsZero())
+		c.writeMessage(s, message, s.isUnary)
 	})
 	return s
 }
@@ -141,8 +144,9 @@ func (c *channel) writeMessage(s *stream, message []byte, isLast bool) {
 }
 
 // invoke makes a unary call. It succeeds only if the server returns one whole message and the status OK.
-func (c *channel) invoke(path string, message []byte, deadline time.Time) ([]byte, error) {
-	s := c.open(path, message, deadline, nil)
+func (c *channel) invoke(path string, message []byte, deadline time.Time) (*payload, error) {
+	var responses []*payload
+	s := c.open(path, message, deadline, func(response *payload) { responses = append(responses, response) })
 	timer := time.NewTimer(time.Until(deadline))
 	defer timer.Stop()
 	select {
@@ -150,8 +154,8 @@ func (c *channel) invoke(path string, message []byte, deadline time.Time) ([]byt
 		if err != nil {
 			return nil, err
 		}
-		if response, rest, ok := cutMessage(s.input); ok && len(rest) == 0 {
-			return response, nil
+		if len(responses) == 1 && len(s.input) == 0 {
+			return responses[0], nil
 		}
 		return nil, errors.New("the response is not one whole message")
 	case <-c.lost:
@@ -165,10 +169,11 @@ func (c *channel) invoke(path string, message []byte, deadline time.Time) ([]byt
 	}
 }
 
+// cutMessage returns the first message, including its prefix, if it is complete.
 func cutMessage(data []byte) (message, rest []byte, ok bool) {
 	if len(data) >= messagePrefix {
 		if end := messagePrefix + int(binary.BigEndian.Uint32(data[1:])); end <= len(data) {
-			return data[messagePrefix:end], data[end:], true
+			return data[:end], data[end:], true
 		}
 	}
 	return nil, data, false
@@ -191,11 +196,16 @@ func (c *channel) readFrames() {
 			c.replenishWindow(connection, frame.Length)
 			if s != nil {
 				c.replenishWindow(s, frame.Length)
-				s.receive(frame.Data())
+				if err := s.receive(frame.Data()); err != nil {
+					// A real client could not read this message either, so no result of the run would be valid.
+					log.Fatalf("cannot read a message from the server: %v", err)
+				}
 			}
 		case *http2.MetaHeadersFrame:
 			if s != nil && frame.StreamEnded() {
 				c.endStream(s, checkTrailers(frame.Fields))
+			} else if s != nil {
+				s.encoding = findHeader(frame.Fields, "grpc-encoding")
 			}
 		case *http2.RSTStreamFrame:
 			if s != nil {
@@ -230,7 +240,7 @@ func (c *channel) replenishWindow(s *stream, consumed uint32) {
 func (c *channel) endStream(s *stream, err error) {
 	c.write(func() { delete(c.streams, s.id) })
 	s.ended <- err
-	if s.onMessage != nil {
+	if !s.isUnary {
 		c.markBroken()
 	}
 }
@@ -240,23 +250,35 @@ func (c *channel) markBroken() {
 	c.lose()
 }
 
-func (s *stream) receive(data []byte) {
+func (s *stream) receive(data []byte) error {
 	s.input = append(s.input, data...)
-	for s.onMessage != nil {
+	for {
 		message, rest, ok := cutMessage(s.input)
 		if !ok {
-			return
+			return nil
 		}
-		s.input = rest
-		s.onMessage(message)
+		decoded, err := readPayload(message, s.encoding)
+		if err != nil {
+			return err
+		}
+		// Reuse the buffer, because growing a new buffer for each long list would keep the collector busy.
+		s.input = append(s.input[:0], rest...)
+		s.onMessage(decoded)
 	}
 }
 
-func checkTrailers(fields []hpack.HeaderField) error {
+func findHeader(fields []hpack.HeaderField, name string) string {
 	for _, field := range fields {
-		if field.Name == "grpc-status" && field.Value == "0" {
-			return nil
+		if field.Name == name {
+			return field.Value
 		}
 	}
-	return fmt.Errorf("the call ended with %v", fields)
+	return ""
+}
+
+func checkTrailers(fields []hpack.HeaderField) error {
+	if findHeader(fields, "grpc-status") != "0" {
+		return fmt.Errorf("the call ended with %v", fields)
+	}
+	return nil
 }

@@ -26,21 +26,17 @@ var operations = map[string]func(c *connection, n int) error{
 	},
 	"lookup": func(c *connection, _ int) error {
 		response, err := c.call(applicationService(0).lookUp())
-		// Checking every list would make the generator the bottleneck, so skip a list that has not changed.
-		if err != nil || (c.checkedList != nil && bytes.Equal(response, c.checkedList)) {
+		if err != nil {
 			return err
 		}
-		if hosts := bytes.Count(response, []byte(`"healthy":`)); hosts != podsPerApplication {
+		if hosts := response.list().hosts; hosts != podsPerApplication {
 			return fmt.Errorf("the list has %d instances instead of %d", hosts, podsPerApplication)
 		}
-		if err = checkList(response, 0); err == nil {
-			c.checkedList = response
-		}
-		return err
+		return checkList(response.list(), 0)
 	},
 	"read": func(c *connection, _ int) error {
 		response, err := c.call(request{kind: "ConfigQueryRequest", body: `{` + configKey + `}`})
-		if err == nil && !bytes.Contains(response, configContent) {
+		if err == nil && !bytes.Contains(response.body, configContent) {
 			return errors.New("the response does not contain the configuration")
 		}
 		return err
