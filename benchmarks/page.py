@@ -13,6 +13,7 @@ import statistics
 import textwrap
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from benchmarks.fleet import deployment
 from benchmarks.harness import machine
 from benchmarks.harness.process import ROOT
 from benchmarks.harness.report import number
@@ -118,6 +119,7 @@ PUBLISHED: Final = frozenset(
         "grpc_requests",
         "fleet",
         "replicated_fleet",
+        "deployment",
         *(measurement.benchmark for measurement in MEASUREMENTS),
     }
 )
@@ -204,30 +206,78 @@ def render_fleet(figures: Path) -> str:
     return _format_table(lines, _describe_runs(runs))
 
 
+def render_deployment(figures: Path) -> str:
+    """Render the median cost of replacing a pod of a popular service, with a column for each setup."""
+    runs = _read_result(figures, "deployment")["runs"]
+    columns = [_summarize_deployment(run) for run in runs]
+    lines = [["For each replaced pod", *(run["label"] for run in runs)], ["---", *["---:"] * len(runs)]]
+    lines += ([label, *(column[label] for column in columns)] for label in columns[0])
+    return _format_table(lines, _describe_runs([each for run in runs for each in run["rounds"]]))
+
+
+def _summarize_deployment(run: dict[str, Any]) -> dict[str, str]:
+    medians = run["medians"]
+    return {
+        "Callers, and pods in the service": f"{run['pods']:,} and {run['popular_pods']:,}",
+        **{
+            label: number(medians[name]) if name in medians else ""
+            for name, label in deployment.FIGURES.items()
+        },
+        # A round in which the fleet did not start has no counts.
+        **_summarize_failures([each for each in run["rounds"] if "figures" in each]),
+    }
+
+
 def render_replicated_fleet(figures: Path) -> str:
-    """Render one row for all repetitions of each event."""
+    """Render one row for all repetitions of each event, omitting the columns that no run has recorded."""
     runs = _read_result(figures, "replicated_fleet")["runs"]
-    measured = ["Idle CPU", "Duration", "Moves", "Slowest probe", "Failed probes", "Incomplete lists"]
-    lines = [["Pods", "Event", *measured], ["---", "---", *["---:"] * len(measured)]]
-    for run in runs:
-        pods = f"{run['modeled_pods']:,} {run['application'].capitalize()}"
-        event, idle = run["event"].replace("-", " ").capitalize(), f"{run['idle_cpu_percent']:.0f}%"
-        lines.append([pods, event, idle, *_summarize_events(run["disruptions"])])
+    rows = [_summarize_events(run) for run in runs]
+    columns = [column for column in rows[0] if any(row[column] for row in rows)]
+    if not any("replicas" in run for run in runs):
+        columns.remove("Replicas")
+    lines = [columns, ["---" if column in {"Pods", "Event"} else "---:" for column in columns]]
+    lines += ([row[column] for column in columns] for row in rows)
     return _format_table(lines, _describe_runs(runs, "the replicas"))
 
 
-def _summarize_events(outcomes: list[dict[str, Any]]) -> list[str]:
-    def add_up(field: str) -> int:
-        return sum(outcome[field] for outcome in outcomes)
-
+def _summarize_events(run: dict[str, Any]) -> dict[str, str]:
+    outcomes = run["disruptions"]
     durations = [outcome["seconds"] for outcome in outcomes]
-    return [
-        "No recovery" if None in durations else f"{statistics.median(durations):.0f} s",
-        f"{add_up('moves') / add_up('connections'):.1f}",
-        f"{max(outcome['slowest_probe_seconds'] for outcome in outcomes):.1f} s",
-        f"{sum(len(outcome['failed_probes']) for outcome in outcomes)} of {add_up('probes'):,}",
-        f"{add_up('incomplete_lists'):,} of {add_up('incomplete_lists') + add_up('complete_lists'):,}",
-    ]
+    moves = sum(outcome["moves"] for outcome in outcomes) / sum(
+        outcome["connections"] for outcome in outcomes
+    )
+    row = {
+        "Pods": f"{run['modeled_pods']:,} {run['application'].capitalize()}",
+        "Replicas": str(run.get("replicas", 3)),  # older runs lack this field, and always had three
+        "Event": run["event"].replace("-", " ").capitalize(),
+        "Idle CPU": f"{run['idle_cpu_percent']:.0f}%",
+        "CPU, mean and busiest": "",
+        "Drop time": "",
+        "Duration": "No recovery" if None in durations else f"{statistics.median(durations):.0f} s",
+        "Moves": f"{moves:.1f}",
+        "Slowest probe": f"{max(outcome['slowest_probe_seconds'] for outcome in outcomes):.1f} s",
+        **_summarize_failures(outcomes),
+    }
+    if run["event"] == "deployment":
+        mean, busiest, drop = (
+            statistics.median(outcome["deployment"][field] for outcome in outcomes)
+            for field in ("mean_cpu_percent", "busiest_cpu_percent", "drop_ms")
+        )
+        row["CPU, mean and busiest"], row["Drop time"] = f"{mean:.0f}%, {busiest:.0f}%", f"{drop:,.0f} ms"
+        # A deployment lasts for a fixed time, and only its new pods open connections.
+        row["Duration"] = row["Moves"] = ""
+    return row
+
+
+def _summarize_failures(outcomes: list[dict[str, Any]]) -> dict[str, str]:
+    probes, complete, incomplete = (
+        sum(outcome[field] for outcome in outcomes)
+        for field in ("probes", "complete_lists", "incomplete_lists")
+    )
+    return {
+        "Failed probes": f"{sum(len(outcome['failed_probes']) for outcome in outcomes)} of {probes:,}",
+        "Incomplete lists": f"{incomplete:,} of {incomplete + complete:,}",
+    }
 
 
 def _describe_runs(runs: list[dict[str, Any]], servers: str = "each server") -> str:
@@ -272,6 +322,7 @@ TABLES: Final = {
     "peers": render_comparison,
     "grpc": render_grpc,
     "fleet": render_fleet,
+    "deployment": render_deployment,
     "replicas": render_replicated_fleet,
 }
 

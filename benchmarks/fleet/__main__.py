@@ -4,203 +4,126 @@ The server has one core, and the pods share another. Everything runs in an isola
 exit status is 1 if a fleet does not return to Rollbook, a list lacks a running instance, or a probe fails.
 r-nacos is only the baseline, so its problems do not affect the exit status.
 
-With --replicated, three replicas share the server's core, and go through rolling restarts and replica losses.
+With --deployment, the server keeps running while the pods of a service that the whole fleet calls are
+replaced. The exit status is then also 1 if the relay setup misses a target relative to r-nacos.
+
+With --replicated, several replicas share the server's core, and go through rolling restarts, replica losses,
+and continuous deployments.
 """
 
 from __future__ import annotations
 
-import argparse
-import asyncio
-import dataclasses
 import itertools
-import json
 import logging
 import signal
 import sys
-import time
-from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import uvloop
 
-from benchmarks.fleet import disruptions, load
-from benchmarks.fleet.installation import SETUPS, open_installation
-from benchmarks.fleet.restart import restart_server
-from benchmarks.fleet.stateful_set import REPLICAS, open_stateful_set
-from benchmarks.harness import etcd, machine, network, process
+from benchmarks.fleet import deployment, load
+from benchmarks.fleet.installation import SETUPS
+from benchmarks.fleet.measurements import OUT, measure_deployment, measure_replicas, measure_restart
+from benchmarks.fleet.options import parse_options
+from benchmarks.fleet.result_files import save_replicated_run, save_run
+from benchmarks.harness import etcd, machine, network
 from benchmarks.harness.report import number
 from benchmarks.peers.servers import install_r_nacos
 from rollbook_common.program.system_resources import raise_descriptor_limit
 
-OUT: Final = process.ROOT / "build" / "benchmarks"
-QUICK: Final = {"pods": [100], "settle": 1.0, "idle": 2.0, "downtime": 1.0, "watch": 2.0, "repeat": 1}
+if TYPE_CHECKING:
+    import argparse
+    from collections.abc import Coroutine
+
+SAVED_OPTIONS: Final = ("downtime", "patience", "watch", "setting", "idle", "duration", "interval")
 
 
-async def _measure_fleet(
-    setup: str, application: str, pods: int, given: argparse.Namespace
-) -> dict[str, Any]:
-    def profile_next_process(phase: str) -> None:
-        if given.profile:
-            process.profile_directory = OUT / "profile" / "fleet" / f"{setup}-{application}-{pods}-{phase}"
+def scale_fleet(modeled_pods: int, replicas: int) -> int:
+    """Return the number of simulated pods that represents a fleet, rounded to whole applications."""
+    return max(1, round(modeled_pods / replicas / load.PODS_PER_APPLICATION)) * load.PODS_PER_APPLICATION
 
-    profile_next_process("idle")
-    async with open_installation(setup, dict(given.setting), given.r_nacos) as installation:
-        server = installation.server
-        await asyncio.sleep(1)
-        empty_mib = machine.resident_mib(server.pid)
-        async with installation.run_fleet(pods, f"-profile={application}", f"-rate={given.rate}") as fleet:
-            began = time.monotonic()
-            if not await fleet.wait_until_ready(pods / given.rate + given.patience):
-                counts = f"{fleet.counters['ready']:,} of {fleet.counters['connections']:,} connections"
-                return {"problems": [f"only {counts} started; the last error was: {fleet.last_error}"]}
-            start_seconds = time.monotonic() - began
-            print(f"  started in {start_seconds:.0f} s", flush=True)
-            await asyncio.sleep(given.settle)
 
-            server.reset_profile()
-            began, used = time.monotonic(), server.cpu_seconds or 0.0
-            await asyncio.sleep(given.idle)
-            idle_percent = ((server.cpu_seconds or 0.0) - used) / (time.monotonic() - began) * 100
-            resident_mib = machine.resident_mib(server.pid)
-            print(f"  idle at {idle_percent:.1f}% of a core and {resident_mib:.0f} MiB", flush=True)
+def _run(title: str, measurement: Coroutine[Any, Any, dict[str, Any]]) -> dict[str, Any]:
+    """Run a measurement, print its result, and add the background load and the machine to it."""
+    print(title, flush=True)
+    background = machine.BackgroundLoad()
+    result = uvloop.run(measurement)
+    result["others"] = background.others()
+    for name, value in (result.get("figures", {}) | result).items():
+        if name not in {"disruptions", "figures"}:
+            print(f"  {name:30} {number(value) if isinstance(value, float) else value}", flush=True)
+    return result | {"machine": machine.describe()}
 
-            profile_next_process("restart")
-            restart = await restart_server(
-                installation, fleet, downtime=given.downtime, patience=given.patience, watch=given.watch
-            )
-            if restart.list_problems():
-                print(f"  the end of the server's log:\n{server.read_log_tail()}")
+
+def _describe_run(application: str, pods: int, setup: str, given: argparse.Namespace) -> dict[str, Any]:
+    options = {name: getattr(given, name) for name in SAVED_OPTIONS}
     return {
-        "start_seconds": start_seconds,
-        "idle_cpu_percent": idle_percent,
-        "empty_mib": empty_mib,
-        "resident_mib": resident_mib,
-        "kib_per_pod": (resident_mib - empty_mib) * 1024 / pods,
-        **dataclasses.asdict(restart),
-        "problems": restart.list_problems(),
+        "application": application,
+        "pods": pods,
+        "setup": setup,
+        "label": SETUPS[setup],
+        "options": options,
     }
 
 
-async def _measure_replicas(application: str, pods: int, given: argparse.Namespace) -> dict[str, Any]:
-    if given.profile:
-        process.profile_directory = OUT / "profile" / "fleet" / f"replicated-{application}-{pods}"
-    async with (
-        open_stateful_set(dict(given.setting)) as replicas,
-        replicas.installation.run_fleet(pods, f"-profile={application}", f"-rate={given.rate}") as fleet,
-    ):
-        replicas.fleet = fleet
-        if not await fleet.wait_until_ready(pods / given.rate + given.patience):
-            return {"problems": [f"the fleet did not start; the last error was: {fleet.last_error}"]}
-        await asyncio.sleep(given.settle)
-        began, used = time.monotonic(), sum(replica.cpu_seconds or 0.0 for replica in replicas.replicas)
-        await asyncio.sleep(given.idle)
-        used = sum(replica.cpu_seconds or 0.0 for replica in replicas.replicas) - used
-        # The replicas share one core, so this is also the average use of each replica's quota.
-        idle_percent = used / (time.monotonic() - began) * 100
-        print(f"  idle at {idle_percent:.1f}% of each replica's quota", flush=True)
-        # Refresh the counters, so that the first event excludes the incomplete lists from the pods' startup.
-        await fleet.send_command("status")
-        outcomes = []
-        for event in (event for event in given.events for _ in range(given.repeat)):
-            outcomes.append(await disruptions.disrupt(event, replicas, fleet, patience=given.patience))
-            print(f"  {outcomes[-1]}", flush=True)
-            if outcomes[-1].seconds is None:
-                break
-    return {
-        "modeled_pods": pods * REPLICAS,
-        "idle_cpu_percent": idle_percent,
-        "disruptions": [dataclasses.asdict(outcome) for outcome in outcomes],
-        "problems": [problem for outcome in outcomes for problem in outcome.list_problems()],
-    }
-
-
-def save_run(path: Path, run: dict[str, Any]) -> None:
-    """Add a run to the result file, replacing any earlier run of the same fleet, setup, and event."""
-
-    def identify(each: dict[str, Any]) -> tuple[int, int, int, int]:
-        event = disruptions.EVENTS.index(each["event"]) if "event" in each else 0
-        return (
-            load.PROFILES.index(each["application"]),
-            each["pods"],
-            list(SETUPS).index(each["setup"]),
-            event,
+def _run_restarts(given: argparse.Namespace) -> bool:
+    """Restart each setup's server among each fleet, and return whether Rollbook passed."""
+    has_passed = True
+    for application, pods, setup in itertools.product(given.applications, given.pods, given.setups):
+        result = _run(
+            f"{pods:,} {application} pods, {setup}", measure_restart(setup, application, pods, given)
         )
-
-    earlier = json.loads(path.read_text())["runs"] if path.exists() else []
-    runs = {identify(each): each for each in (*earlier, run)}
-    document = {"benchmark": path.stem, "runs": [runs[key] for key in sorted(runs)]}
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps(document, indent=2) + "\n")
+        has_passed &= not result["problems"] or setup == "r-nacos"
+        if "idle_cpu_percent" in result and given.saves_results:
+            save_run(OUT / "fleet.json", _describe_run(application, pods, setup, given) | result)
+    return has_passed
 
 
-def save_replicated_run(path: Path, run: dict[str, Any]) -> None:
-    """Save each kind of event separately, so that a run of one kind keeps the results of the other."""
-    for event, group in itertools.groupby(run["disruptions"], key=lambda outcome: outcome["event"]):
-        outcomes = list(group)
-        problems = [text for each in outcomes for text in disruptions.Disruption(**each).list_problems()]
-        save_run(path, run | {"event": event, "disruptions": outcomes, "problems": problems})
+def _run_replicas(given: argparse.Namespace) -> bool:
+    """Run the events for each fleet on each number of replicas, and return whether Rollbook passed."""
+    has_passed = True
+    sizes = given.modeled_pods or given.pods
+    for application, size, count in itertools.product(given.applications, sizes, given.replicas):
+        pods = scale_fleet(size, count) if given.modeled_pods else size
+        title = f"{pods:,} {application} pods, which represent {pods * count:,} on {count} replicas"
+        result = _run(title, measure_replicas(count, application, pods, given))
+        has_passed &= not result["problems"]
+        if "idle_cpu_percent" in result and given.saves_results:
+            run = _describe_run(application, pods, "production", given) | result
+            save_replicated_run(OUT / "replicated_fleet.json", run)
+    return has_passed
 
 
-def _parse_setting(text: str) -> tuple[str, str]:
-    name, value = text.split("=", 1)
-    return "ROLLBOOK_" + name.upper().replace("-", "_"), value
+def _run_deployments(application: str, pods: int, given: argparse.Namespace) -> bool:
+    """Run interleaved rounds of the setups, and return whether Rollbook passed and met its targets."""
+    rounds: dict[str, list[dict[str, Any]]] = {setup: [] for setup in given.setups}
+    for round_number, setup in itertools.product(range(1, given.repeat + 1), given.setups):
+        title = f"{pods:,} {application} callers of {given.popular_pods} pods, {setup}, round {round_number}"
+        rounds[setup].append(_run(title, measure_deployment(setup, application, pods, given)))
+        # Save after each round, so that an interrupted run keeps its results.
+        if given.saves_results:
+            run = _describe_run(application, pods, setup, given) | {"popular_pods": given.popular_pods}
+            run |= {"medians": deployment.compute_medians(rounds[setup]), "rounds": rounds[setup]}
+            save_run(OUT / "deployment.json", run)
 
-
-def _parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.fleet",
-        description=__doc__,
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
-    )
-    add = parser.add_argument
-    add("--pods", type=int, nargs="+", default=[2000], help="the fleet sizes, in multiples of 10")
-    add("--setups", nargs="+", choices=SETUPS, default=list(SETUPS), help="how the pods connect")
-    add("--applications", nargs="+", choices=load.PROFILES, default=["spring"], help="what the pods run")
-    add("--replicated", action="store_true", help="run three replicas in the production setup; requires root")
-    add(
-        "--events",
-        nargs="+",
-        choices=disruptions.EVENTS,
-        default=disruptions.EVENTS,
-        help="the events to run with --replicated",
-    )
-    add("--repeat", type=int, default=5, help="how many times in a row each of the events happens")
-    add("--rate", type=int, default=200, help="the maximum number of pods to start per second")
-    add("--settle", type=float, default=5.0, help="seconds between the start and the idle measurement")
-    add("--idle", type=float, default=10.0, help="seconds for which the idle fleet is measured")
-    add("--downtime", type=float, default=10.0, help="seconds for which the server is down")
-    add("--patience", type=float, default=180.0, help="seconds to wait for the fleet to connect")
-    add("--watch", type=float, default=20.0, help="seconds to keep observing after the fleet has returned")
-    add(
-        "--setting",
-        type=_parse_setting,
-        action="append",
-        default=[],
-        metavar="NAME=VALUE",
-        help="a setting of the registry, such as max-nacos-connections=20000; can be repeated",
-    )
-    add(
-        "--profile",
-        action="store_true",
-        help="write profiles to build/benchmarks/profile, and save no results",
-    )
-    add("--quick", action="store_true", help="do a short trial run without saving results")
-    add("--r-nacos", type=Path, metavar="PROGRAM", help="the r-nacos binary; Cargo installs it if omitted")
-    add(network.PRIVATE_FLAG, action="store_true", help=argparse.SUPPRESS)
-    if parser.parse_args().quick:
-        parser.set_defaults(**QUICK)
-    given = parser.parse_args()
-    if any(pods <= 0 or pods % load.PODS_PER_APPLICATION for pods in given.pods):
-        parser.error(f"--pods must be positive multiples of {load.PODS_PER_APPLICATION}")
-    if given.rate <= 0 or given.repeat <= 0:
-        parser.error("--rate and --repeat must be positive")
-    if given.replicated:
-        given.setups = ["production"]
-    return given
+    medians = {setup: deployment.compute_medians(rounds[setup]) for setup in rounds}
+    print(f"\n{'Medians for each replaced pod':60}", *(f"{setup:>11}" for setup in medians))
+    for name, label in deployment.FIGURES.items():
+        cells = (number(each[name]) if name in each else "-" for each in medians.values())
+        print(f"{label:60}", *(f"{cell:>11}" for cell in cells))
+    has_passed = not any(each["problems"] for setup in rounds.keys() - {"r-nacos"} for each in rounds[setup])
+    for setup in ("production", "relay"):
+        if setup in medians and "r-nacos" in medians:
+            print(f"\nTargets for the {setup} setup")
+            for text, is_met in deployment.compare_with_targets(medians[setup], medians["r-nacos"]):
+                print(f"  {'met' if is_met else 'MISSED':6} {text}")
+                # Only the relay setup must meet them, because r-nacos runs without tokens or an operator.
+                has_passed &= is_met or setup != "relay" or given.quick
+    return has_passed
 
 
 def main() -> None:
-    given = _parse()
+    given = parse_options(__doc__)
     if not given.network_is_private:
         load.build_generator()
         if given.replicated:
@@ -214,30 +137,14 @@ def main() -> None:
     # The operator's client would otherwise warn about every restart.
     logging.getLogger("rollbook.client").setLevel(logging.ERROR)
     # r-nacos inherits this limit. A pod has at most five connections.
-    raise_descriptor_limit(5 * max(given.pods))
+    raise_descriptor_limit(5 * (max(given.modeled_pods or given.pods) + given.popular_pods))
     machine.pin_load()
-    has_failed = False
-    for application, pods, setup in itertools.product(given.applications, given.pods, given.setups):
-        print(f"{pods:,} {application} pods, {setup}", flush=True)
-        background = machine.BackgroundLoad()
-        if given.replicated:
-            result = uvloop.run(_measure_replicas(application, pods, given))
-        else:
-            result = uvloop.run(_measure_fleet(setup, application, pods, given))
-        result["others"] = background.others()
-        for name, value in result.items():
-            if name != "disruptions":
-                print(f"  {name:24} {number(value) if isinstance(value, float) else value}", flush=True)
-        has_failed = has_failed or (bool(result["problems"]) and setup != "r-nacos")
-        if "idle_cpu_percent" in result and not given.quick and not given.profile:
-            options = {name: getattr(given, name) for name in ("downtime", "patience", "watch", "setting")}
-            run = {"application": application, "pods": pods, "setup": setup, "label": SETUPS[setup]}
-            run |= result | {"options": options, "machine": machine.describe()}
-            if given.replicated:
-                save_replicated_run(OUT / "replicated_fleet.json", run)
-            else:
-                save_run(OUT / "fleet.json", run)
-    sys.exit(1 if has_failed else 0)
+    if given.deployment:
+        fleets = itertools.product(given.applications, given.pods)
+        verdicts = [_run_deployments(application, pods, given) for application, pods in fleets]
+    else:
+        verdicts = [_run_replicas(given) if given.replicated else _run_restarts(given)]
+    sys.exit(0 if all(verdicts) else 1)
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 
     from benchmarks.fleet.load import Generator, Pod
+    from rollbook.model import Entry
 
 SETUPS: Final = {
     "production": "Relay, TLS, tokens, sessions, and operator",
@@ -70,6 +71,7 @@ class Installation:
         self._key = Key("fleet")
         self.api_server = ApiServer(self._key)
         self._settings = dict(settings)
+        self._creation_times: dict[str, int] = {}
         self._r_nacos = r_nacos if setup == "r-nacos" else None
         self._grpc_port, self._session_port = free_port(), free_port()
         self.session_address = f"rollbooks://127.0.0.1:{self._session_port}"
@@ -159,10 +161,15 @@ class Installation:
 
     @contextlib.asynccontextmanager
     async def run_fleet(
-        self, size: int, *flags: str, other_pods: Sequence[Pod] = ()
+        self, size: int, *flags: str, other_pods: Sequence[Pod] = (), popular_pods: int = 0
     ) -> AsyncIterator[Generator]:
-        """Start simulated pods without waiting for them. The operator also reports the ``other_pods``."""
-        pods = load.make_pods(size)
+        """Start simulated pods without waiting for them.
+
+        Args:
+            other_pods: Real pods that the operator reports as well.
+            popular_pods: The number of additional pods that provide a service which all other pods call.
+        """
+        pods = load.make_pods(popular_pods + size)
         if self._tls is None:
             flags += (f"-address=127.0.0.1:{self._grpc_port}",)
         else:
@@ -175,29 +182,32 @@ class Installation:
                 )
                 flags += _make_session_flags()
                 self.operator = await stack.enter_async_context(self._report_pods([*pods, *other_pods]))
-            generator = await stack.enter_async_context(load.run_generator(pods, *flags))
+            generator = await stack.enter_async_context(
+                load.run_generator(pods, *flags, popular_pods=popular_pods)
+            )
             await generator.send_command("start")
             yield generator
+
+    def make_report(self, pod: Pod, state: pod_report_format.ReportedState) -> Entry:
+        """Return the operator's report for a pod, which counts as created when it is first reported."""
+        created = self._creation_times.setdefault(pod.uid, int(time.time()))
+        details = {
+            pod_report_format.CREATED_KEY: str(created),
+            pod_report_format.RELAY_KEY: pod_report_format.RELAY_UP,
+        }
+        report = pod_report_format.make_pod_report(pod.uid, pod.ip, state)
+        return msgspec.structs.replace(
+            report,
+            instance_id=f"pod-{pod.uid}",
+            kubernetes=load.NAMESPACE,
+            metadata=report.metadata | details,
+            beats_required=True,
+        )
 
     @contextlib.asynccontextmanager
     async def _report_pods(self, pods: Sequence[Pod]) -> AsyncIterator[Client]:
         """Keep a session that reports every pod as ready, as the operator does."""
-        details = {
-            pod_report_format.CREATED_KEY: str(int(time.time())),
-            pod_report_format.RELAY_KEY: pod_report_format.RELAY_UP,
-        }
-        reports = []
-        for pod in pods:
-            report = pod_report_format.make_pod_report(pod.uid, pod.ip, pod_report_format.ReportedState.READY)
-            reports.append(
-                msgspec.structs.replace(
-                    report,
-                    instance_id=f"pod-{pod.uid}",
-                    kubernetes=load.NAMESPACE,
-                    metadata=report.metadata | details,
-                    beats_required=True,
-                )
-            )
+        reports = [self.make_report(pod, pod_report_format.ReportedState.READY) for pod in pods]
         token = self.issue_token("operator", OPERATOR_ACCOUNT)
         addresses = [f"rollbooks://{self.operator_host}:{port}" for port in self.session_ports]
         client = Client(*addresses, token=lambda: token, ssl=self._tls, kind="operator", epoch=1)

@@ -17,7 +17,8 @@ Each application has ten pods and calls ten other applications. There are two pr
     subscribes to ten applications and to 20 of their interfaces, and listens to 58 governance rules and 20
     service name mappings. It does not publish metadata, which Dubbo does not repeat when it reconnects.
 
-The configurations that the pods listen to do not exist, and the pods change nothing after they have started.
+The configurations that the pods listen to do not exist. A fleet can also contain a popular service, to which
+every other pod subscribes. Each of its pods has one naming connection, and only registers an instance.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import json
 import subprocess
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from benchmarks.harness import machine
 from benchmarks.harness.process import ROOT
@@ -42,6 +43,8 @@ PROFILES: Final = ("spring", "dubbo")
 NAMESPACE: Final = "shop"
 PODS_PER_APPLICATION: Final = 10
 POLL_INTERVAL: Final = 0.25
+START_POLL_INTERVAL: Final = 0.01
+MAX_REPORT_BYTES: Final = 1 << 24
 
 
 class Pod(NamedTuple):
@@ -50,9 +53,13 @@ class Pod(NamedTuple):
     token: str = ""
 
 
+def make_pod(number: int) -> Pod:
+    """Return a pod without a token. Each number has its own UID and loopback address."""
+    return Pod(f"00000000-0000-4000-8000-{number:012d}", f"127.1.{number // 250}.{number % 250 + 1}")
+
+
 def make_pods(count: int) -> list[Pod]:
-    """Return pods without tokens. Each has its own loopback address."""
-    return [Pod(f"00000000-0000-4000-8000-{n:012d}", f"127.1.{n // 250}.{n % 250 + 1}") for n in range(count)]
+    return [make_pod(number) for number in range(count)]
 
 
 def build_generator() -> None:
@@ -63,11 +70,19 @@ class Generator:
     """A running generator. ``generator/main.go`` describes its commands.
 
     Attributes:
+        pods: The pods that the fleet started with.
+        popular_pods: The number of pods at the start of ``pods`` that provide the popular service.
+        drop_seconds: For each retired pod's UID, the time until its last caller dropped it. Only
+            `wait_until_current` updates these times.
         counters: The counters that the generator reported after the latest command.
         last_error: The most recent failure of a connection, a request, or a list.
     """
 
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
+    def __init__(self, process: asyncio.subprocess.Process, pods: Sequence[Pod], popular_pods: int) -> None:
+        self.pid = process.pid
+        self.pods = pods
+        self.popular_pods = popular_pods
+        self.drop_seconds: dict[str, float] = {}
         self._process = process
         self._turn = asyncio.Lock()
         self.counters: collections.Counter[str] = collections.Counter()
@@ -75,10 +90,14 @@ class Generator:
 
     @property
     def cpu_seconds(self) -> float:
-        return machine.cpu_seconds(self._process.pid) or 0.0
+        return machine.cpu_seconds(self.pid) or 0.0
 
     async def send_command(self, command: str) -> collections.Counter[str]:
         """Wait for a command to finish, and return the counters."""
+        await self._request_report(command)
+        return self.counters
+
+    async def _request_report(self, command: str) -> dict[str, Any]:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         async with self._turn:
@@ -86,10 +105,26 @@ class Generator:
             line = await self._process.stdout.readline()
         if not line:
             raise RuntimeError(f"the load generator exited during the command {command!r}")
-        status = json.loads(line)
+        status: dict[str, Any] = json.loads(line)
         self.counters, self.last_error = collections.Counter(status["counters"]), status["last_error"]
         self.last_incomplete_list = status["last_incomplete_list"]
-        return self.counters
+        return status
+
+    async def add_pod(self, pod: Pod, *, like: Pod) -> None:
+        """Start a pod of the same application as ``like``, and wait until its requests have succeeded."""
+        await self.send_command(f"add {like.uid} {pod.uid} {pod.ip} {pod.token}")
+        while pod.uid in (await self._request_report("starting"))["starting"]:
+            await asyncio.sleep(START_POLL_INTERVAL)
+
+    async def wait_until_current(self, seconds: float) -> int:
+        """Wait until every caller's lists contain exactly the running pods. Return how many still differ."""
+        deadline = asyncio.get_running_loop().time() + seconds
+        while True:
+            report = await self._request_report("compare")
+            self.drop_seconds = report["drop_seconds"]
+            if not report["outdated_lists"] or asyncio.get_running_loop().time() > deadline:
+                return int(report["outdated_lists"])
+            await asyncio.sleep(POLL_INTERVAL)
 
     async def wait_until_ready(self, seconds: float) -> bool:
         """Return whether all connections were open and had completed their requests within the time limit."""
@@ -102,16 +137,17 @@ class Generator:
 
 
 @contextlib.asynccontextmanager
-async def run_generator(pods: Sequence[Pod], *flags: str) -> AsyncIterator[Generator]:
+async def run_generator(pods: Sequence[Pod], *flags: str, popular_pods: int = 0) -> AsyncIterator[Generator]:
     """Run the generator on the cores of this process. Call `build_generator` first."""
     with tempfile.NamedTemporaryFile("w", prefix="rollbook-bench-") as file:
         json.dump([pod._asdict() for pod in pods], file)
         file.flush()
+        flags += (f"-pods={file.name}", f"-popular-pods={popular_pods}")
         process = await asyncio.create_subprocess_exec(
-            PROGRAM, f"-pods={file.name}", *flags, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            PROGRAM, *flags, stdin=subprocess.PIPE, stdout=subprocess.PIPE, limit=MAX_REPORT_BYTES
         )
         try:
-            yield Generator(process)
+            yield Generator(process, pods, popular_pods)
         finally:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()

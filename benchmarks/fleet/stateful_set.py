@@ -1,8 +1,18 @@
-"""Runs three replicas as Kubernetes does with the chart's production and high-availability values.
+"""Runs replicas as Kubernetes does with the chart's production and high-availability values.
 
-This is a scale model. Each replica receives a third of a core, so the results represent a fleet three times
-as large on replicas with a full core each. Work that does not depend on the size of the fleet takes three
-times as long as it would on a full core.
+This is a scale model. Each of N replicas receives 1/N of a core, so the results represent a fleet N times as
+large on replicas with a full core each. The model divides the number of pods by N, and with it their
+connections, the callers of the popular service, and the rate at which ordinary pods are replaced.
+
+Work that does not depend on the size of the fleet takes N times as long as it would on a full core, so the
+model overstates it, and more so with more replicas. This applies to the heartbeats between replicas and to
+the popular service, whose size and rate of change are not scaled. Each replica encodes and compresses every
+list of that service in full, and only the cost of sending it to the callers is scaled.
+
+Memory is not scaled. A replica stores 1/N of the modeled instances and serves 1/N of its modeled connections.
+
+The quotas apply only after the fleet has started. A restarted replica receives its quota when it opens its
+port, so it loads Python's modules at full speed but catches up with its peers under the quota.
 """
 
 from __future__ import annotations
@@ -13,6 +23,7 @@ import contextlib
 import json
 import os
 import signal
+import socket
 import subprocess
 import tempfile
 import time
@@ -31,8 +42,9 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 
     from benchmarks.fleet.load import Generator
+    from benchmarks.harness.process import Registry
 
-REPLICAS: Final = 3
+DEFAULT_REPLICAS: Final = 3
 READINESS_PERIOD: Final = 2.0
 ENDPOINT_DELAY: Final = 1.0
 """Seconds until the Service stops sending connections to a pod that was deleted or whose process died."""
@@ -58,11 +70,12 @@ class StatefulSet:
         self.fleet: Generator | None = None
         self.probes = Probes()
         self._quotas = quotas
+        self._has_quotas = False
         self._chart_values = yaml.safe_load((ROOT / "charts/rollbook/values.yaml").read_text())["registry"]
         self._endpoints: set[int] = set()
         self._log_lines: list[str] = []
-        self._lines_read = [0] * REPLICAS
-        ports = installation.session_ports = [free_port() for _ in range(REPLICAS)]
+        self._lines_read = [0] * len(quotas)
+        ports = installation.session_ports = [free_port() for _ in quotas]
         installation.operator_host = OPERATOR_HOST
         peers = ",".join(f"{ordinal}=127.0.0.1:{port}" for ordinal, port in enumerate(ports))
         self.replicas = [
@@ -78,12 +91,24 @@ class StatefulSet:
         reserved = ",".join(f"{replica.port},{replica.session_port}" for replica in self.replicas)
         Path("/proc/sys/net/ipv4/ip_local_reserved_ports").write_text(reserved)
 
+    def apply_quotas(self) -> None:
+        """Confine the replicas, which have used both cores so far, to their shares of the server's core."""
+        self._has_quotas = True
+        for replica, apply_quota in zip(self.replicas, self._quotas, strict=True):
+            apply_quota(replica.pid)
+            _pin_to_server_core(replica.pid)
+
     async def start_replica(self, ordinal: int) -> None:
         """Start a replica, and add it to the Service when it passes a readiness probe."""
         replica = self.replicas[ordinal]
         replica.start()
-        self._quotas[ordinal](replica.pid)
-        async with asyncio.timeout(replica.start_timeout):
+        # The replicas share a core, so the time that a start takes grows with their number.
+        async with asyncio.timeout(replica.start_timeout * len(self.replicas)):
+            if self._has_quotas:
+                await _wait_until_listening(replica)
+                self._quotas[ordinal](replica.pid)
+            else:
+                machine.allow_both_cores(replica.pid)
             while await self.installation.probe(replica):
                 replica.check_running()
                 await asyncio.sleep(READINESS_PERIOD)
@@ -150,15 +175,33 @@ class StatefulSet:
         self._lines_read[ordinal] = len(lines)
 
 
+def _pin_to_server_core(pid: int) -> None:
+    if machine.CORES is not None:
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with contextlib.suppress(ProcessLookupError):  # the thread might have exited
+                os.sched_setaffinity(int(thread.name), {machine.CORES[0]})
+
+
+async def _wait_until_listening(replica: Registry) -> None:
+    while True:
+        replica.check_running()
+        with (
+            contextlib.suppress(ConnectionRefusedError),
+            socket.create_connection(("127.0.0.1", replica.port)),
+        ):
+            return
+        await asyncio.sleep(0.05)
+
+
 @contextlib.asynccontextmanager
-async def open_stateful_set(settings: Mapping[str, str]) -> AsyncIterator[StatefulSet]:
+async def open_stateful_set(count: int, settings: Mapping[str, str]) -> AsyncIterator[StatefulSet]:
     """Start etcd and the replicas, and wait until they are ready. This needs a private network namespace."""
     await asyncio.to_thread(
         subprocess.run, ["ip", "address", "replace", f"{OPERATOR_HOST}/32", "dev", "lo"], check=True
     )
     async with contextlib.AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rollbook-bench-")))
-        quotas = [stack.enter_context(open_cpu_quota(str(n), 1 / REPLICAS)) for n in range(REPLICAS)]
+        quotas = [stack.enter_context(open_cpu_quota(str(n), 1 / count)) for n in range(count)]
         etcd = stack.enter_context(Etcd())
         for member in etcd.members:
             machine.allow_both_cores(member.pid)
@@ -176,5 +219,5 @@ async def open_stateful_set(settings: Mapping[str, str]) -> AsyncIterator[Statef
         for ordinal, replica in enumerate(stateful_set.replicas):
             stack.callback(replica.stop)
             stack.callback(asyncio.create_task(stateful_set.probe_periodically(ordinal)).cancel)
-        await asyncio.gather(*map(stateful_set.start_replica, range(REPLICAS)))
+        await asyncio.gather(*map(stateful_set.start_replica, range(count)))
         yield stateful_set

@@ -22,8 +22,8 @@ const (
 )
 
 type request struct {
-	kind, body  string
-	application int // The response lists the pods of this application, if it contains a list.
+	kind, body string
+	service    service
 }
 
 var healthCheck = request{kind: "HealthCheckRequest", body: `{"module":"internal"}`}
@@ -33,24 +33,29 @@ type client struct {
 	pod      *pod
 	module   string
 	requests []request
+	views    map[string]*view // It contains the view of each service that the client subscribes to.
 	current  atomic.Pointer[connection]
 }
 
 type connection struct {
 	*channel
-	pod      *pod
+	client   *client
 	pushes   *stream
 	setupAck chan struct{}
 	isActive atomic.Bool // It is set by each push, which postpones the next health check.
 	isMoving atomic.Bool // It is set when the client reconnects although this connection still works.
 }
 
-// run keeps the client connected, and calls onReady whenever all of its requests have succeeded.
+// run keeps the client connected until its pod stops, and calls onReady whenever all of its requests have succeeded.
 func (c *client) run(onReady func()) {
-	for {
+	for !c.pod.isStopped.Load() {
 		previous := c.current.Load()
 		conn := c.connectWithBackoff(previous)
 		c.current.Store(conn)
+		if c.pod.isStopped.Load() {
+			conn.close()
+			return
+		}
 		count("established", 1)
 		restore := func() bool {
 			// After a reconnection, a naming client waits for the next run of its periodic redo task.
@@ -86,7 +91,7 @@ func (c *client) run(onReady func()) {
 
 func (c *client) connectWithBackoff(previous *connection) *connection {
 	for failures := 1; ; failures++ {
-		conn, err := c.pod.connect(c.module)
+		conn, err := c.connect()
 		if err == nil {
 			return conn
 		}
@@ -98,19 +103,19 @@ func (c *client) connectWithBackoff(previous *connection) *connection {
 	}
 }
 
-func (p *pod) connect(module string) (*connection, error) {
+func (c *client) connect() (*connection, error) {
 	// The channel connects lazily in Java, so the first request and the handshakes share one deadline.
 	deadline := time.Now().Add(requestTimeout)
-	channel, err := p.openChannel(deadline)
+	channel, err := c.pod.openChannel(deadline)
 	if err != nil {
 		return nil, err
 	}
-	c := &connection{channel: channel, pod: p, setupAck: make(chan struct{}, 1)}
-	if err := c.setUp(module, deadline); err != nil {
-		c.close()
+	conn := &connection{channel: channel, client: c, setupAck: make(chan struct{}, 1)}
+	if err := conn.setUp(c.module, deadline); err != nil {
+		conn.close()
 		return nil, err
 	}
-	return c, nil
+	return conn, nil
 }
 
 func (c *connection) setUp(module string, deadline time.Time) error {
@@ -145,15 +150,12 @@ func (c *connection) redo(pending []request) bool {
 	for {
 		var failed []request
 		for _, r := range pending {
-			response, err := c.callWithRetries(r)
-			if err != nil {
+			if _, err := c.callWithRetries(r); err != nil {
 				countError("failed_requests", err)
 				failed = append(failed, r)
 				if !c.isHealthy() {
 					return false
 				}
-			} else if r.kind == "SubscribeServiceRequest" {
-				countList(response.list(), r.application)
 			}
 		}
 		if len(failed) == 0 {
@@ -206,7 +208,12 @@ func (c *connection) call(r request) (*payload, error) {
 }
 
 func (c *connection) callUntil(r request, deadline time.Time) (*payload, error) {
-	response, err := c.invoke("/Request/request", c.encode(r.kind, r.body), deadline)
+	response, err := c.invoke("/Request/request", c.encode(r.kind, r.body), deadline, func(response *payload) {
+		// Check the list before the reader handles a later push, which would make this list look outdated.
+		if r.kind == "SubscribeServiceRequest" && response.isSuccess() {
+			c.client.countList(response.list())
+		}
+	})
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", r.kind, err)
 	}
@@ -225,7 +232,10 @@ func (c *connection) handlePush(push *payload) {
 		}
 		return
 	case "NotifySubscriberRequest":
-		countList(push.list(), push.list().application)
+		c.client.countList(push.list())
+		if push.list().application == popularApplication {
+			count("popular_pushes", 1)
+		}
 	case "ConnectResetRequest":
 		c.isMoving.Store(true)
 		defer c.lose()
@@ -255,7 +265,7 @@ const (
 )
 
 func (c *connection) encode(kind, body string) []byte {
-	metadata := appendField(appendField(nil, typeField, []byte(kind)), clientIPField, []byte(c.pod.IP))
+	metadata := appendField(appendField(nil, typeField, []byte(kind)), clientIPField, []byte(c.client.pod.IP))
 	return appendField(appendField(nil, metadataField, metadata), bodyField, appendField(nil, valueField, []byte(body)))
 }
 

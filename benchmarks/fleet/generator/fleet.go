@@ -1,12 +1,10 @@
 package main
 
 import (
-	"bytes"
 	"context"
-	"fmt"
 	"net"
-	"strconv"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -15,19 +13,35 @@ import (
 const maxStartingPods = 50
 
 type pod struct {
-	UID, IP, Token string
-	number         int
-	started        time.Time
-	clients        []*client
+	UID, IP, Token        string
+	number                int
+	application           int
+	slot                  int // It is the pod's position in the roster of its application.
+	started, retired      time.Time
+	dropTime              time.Duration // It is the time from the retirement until a caller last dropped the pod.
+	clients               []*client
+	session               atomic.Pointer[webSocket]
+	isStarting, isStopped atomic.Bool
 }
 
 var (
-	podsByIP        = map[string]*pod{}
+	podsByUID       = map[string]*pod{}
+	applications    int // It excludes the popular application.
 	applicationPort int
 )
 
-func (p *pod) application() int {
-	return p.number / podsPerApplication
+// assignApplications gives the first pods to the popular application, so that they start before their callers.
+func assignApplications() {
+	applications = (len(pods) - *popularPods) / podsPerApplication
+	for number, p := range pods {
+		p.number, p.application = number, popularApplication
+		if number >= *popularPods {
+			p.application = (number - *popularPods) / podsPerApplication
+		}
+		podsByUID[p.UID] = p
+		p.enroll()
+		p.markDue()
+	}
 }
 
 // listenForApplications opens the port of all instances, which the registry probes when it loses a sidecar.
@@ -46,24 +60,30 @@ func listenForApplications() {
 	}()
 }
 
-// startFleet counts what a healthy fleet consists of, and then starts the pods in the background.
+// createClients also counts the connections and the subscriptions that the pod has when it is healthy.
+func (p *pod) createClients() {
+	p.started = time.Now()
+	p.clients = makeClients(p)
+	for _, c := range p.clients {
+		c.pod, c.views = p, map[string]*view{}
+		count("connections", 1)
+		for _, r := range c.requests {
+			if r.kind == "SubscribeServiceRequest" {
+				count("subscriptions", 1)
+				c.views[r.service.name] = &view{service: r.service}
+			}
+		}
+	}
+	if *sessions {
+		count("connections", 1)
+	}
+}
+
+// startFleet starts the pods in the background.
 func startFleet() {
 	listenForApplications()
 	for _, p := range pods {
-		p.started = time.Now()
-		p.clients = profiles[*profile](p)
-		for _, c := range p.clients {
-			c.pod = p
-			count("connections", 1)
-			for _, r := range c.requests {
-				if r.kind == "SubscribeServiceRequest" {
-					count("subscriptions", 1)
-				}
-			}
-		}
-		if *sessions {
-			count("connections", 1)
-		}
+		p.createClients()
 	}
 	go func() {
 		starting := make(chan struct{}, maxStartingPods)
@@ -84,7 +104,10 @@ func (p *pod) start() {
 	var pending sync.WaitGroup
 	launch := func(run func(onReady func())) {
 		pending.Add(1)
-		go run(sync.OnceFunc(pending.Done))
+		go func() {
+			run(sync.OnceFunc(pending.Done))
+			count("connections", -1) // The pod has been stopped.
+		}()
 	}
 	for _, c := range p.clients {
 		launch(c.run)
@@ -95,55 +118,15 @@ func (p *pod) start() {
 	pending.Wait()
 }
 
-// A list summarizes the instances in a response or a push.
-type list struct {
-	application, hosts, healthy, enabled int
-	present                              int // This is a bitmap of the application's pods.
-}
-
-func parseList(body []byte) *list {
-	name, _ := cutString(body, "name")
-	application, _ := strconv.Atoi(string(name[bytes.LastIndexByte(name, '-')+1:]))
-	l := &list{application: application}
-	for ip, rest := cutString(body, "ip"); len(ip) > 0; ip, rest = cutString(rest, "ip") {
-		l.hosts++
-		if p := podsByIP[string(ip)]; p != nil && p.application() == application {
-			l.present |= 1 << (p.number % podsPerApplication)
-		}
-	}
-	l.healthy = bytes.Count(body, []byte(`"healthy":true`))
-	l.enabled = bytes.Count(body, []byte(`"enabled":true`))
-	return l
-}
-
-// checkList returns an error unless the list contains every pod of the application, and all are usable.
-func checkList(l *list, application int) error {
-	isComplete := l.application == application && l.present == 1<<podsPerApplication-1
-	if !isComplete || l.healthy != l.hosts || l.enabled != l.hosts {
-		return fmt.Errorf("a list of application %d has %d instances, of which %d are healthy and %d are enabled; "+
-			"at %s, the bitmap of its listed pods was %010b",
-			application, l.hosts, l.healthy, l.enabled, time.Now().UTC().Format(time.TimeOnly), l.present)
-	}
-	return nil
-}
-
-func countList(l *list, application int) {
-	if err := checkList(l, application); err != nil {
-		countError("incomplete_lists", err)
-	} else {
-		count("complete_lists", 1)
-	}
-}
-
-// verifyServices looks up the services of each application on a connection of its first pod.
+// verifyServices looks up the services of each application on a connection of its newest pod.
 func verifyServices() {
 	var pending sync.WaitGroup
 	slots := make(chan struct{}, 8)
-	for first := 0; first < len(pods); first += podsPerApplication {
-		p := pods[first]
-		services := []service{applicationService(p.application())}
-		for number := 0; *profile == "dubbo" && number < exportedInterfaces; number++ {
-			services = append(services, interfaceService(p.application(), number))
+	for application, r := range rosters {
+		p := r.pods[len(r.pods)-1]
+		services := []service{applicationService(application)}
+		for number := 0; *profile == "dubbo" && application != popularApplication && number < exportedInterfaces; number++ {
+			services = append(services, interfaceService(application, number))
 		}
 		count("final_lookups", len(services))
 		slots <- struct{}{}
@@ -153,7 +136,7 @@ func verifyServices() {
 			for _, s := range services {
 				response, err := conn.callWithRetries(s.lookUp())
 				if err == nil {
-					err = checkList(response.list(), s.application)
+					err = checkLookup(response, s)
 				}
 				if err != nil {
 					countError("failed_final_lookups", err)

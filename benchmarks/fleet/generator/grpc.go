@@ -144,9 +144,12 @@ func (c *channel) writeMessage(s *stream, message []byte, isLast bool) {
 }
 
 // invoke makes a unary call. It succeeds only if the server returns one whole message and the status OK.
-func (c *channel) invoke(path string, message []byte, deadline time.Time) (*payload, error) {
+func (c *channel) invoke(path string, message []byte, deadline time.Time, onMessage func(*payload)) (*payload, error) {
 	var responses []*payload
-	s := c.open(path, message, deadline, func(response *payload) { responses = append(responses, response) })
+	s := c.open(path, message, deadline, func(response *payload) {
+		responses = append(responses, response)
+		onMessage(response)
+	})
 	timer := time.NewTimer(time.Until(deadline))
 	defer timer.Stop()
 	select {

@@ -7,9 +7,18 @@
 //	start            Start the pods in the background.
 //	status           Only report the counters.
 //	route ADDRESSES  Send new connections to these addresses from now on, in place of those of -address.
-//	verify           Look up every service, and count those whose instances are all present and healthy.
+//	verify           Look up every service, and count those whose instances are not exactly the running pods.
 //	prepare REQUEST  Instead of starting the pods, open one connection for each, and wait until REQUEST succeeds.
 //	repeat DURATION  Repeat the prepared request on all of those connections.
+//
+// The following commands replace pods. Each identifies a pod by its UID.
+//
+//	add OLD UID IP TOKEN  Start a pod of the same application as the pod OLD. The token may be empty.
+//	starting              Also report the added pods that have not yet completed their requests.
+//	ready UID             Require all lists to contain the pod, starting a few seconds from now.
+//	retire UID            Allow lists to omit the pod, and measure from now how long the callers keep it.
+//	stop UID              Deregister and disconnect a retired pod in the background.
+//	compare               Also report the drop times, and how many callers' lists differ from the running pods.
 package main
 
 import (
@@ -34,6 +43,8 @@ var (
 	profile  = flag.String("profile", "spring", "the kind of application: spring or dubbo")
 	rate     = flag.Int("rate", 200, "the maximum number of pods to start per second")
 	sessions = flag.Bool("sessions", false, "also open the session of each pod's sidecar")
+
+	popularPods = flag.Int("popular-pods", 0, "how many of the pods provide a service that all other pods call")
 
 	pods []*pod
 
@@ -79,9 +90,9 @@ func countError(name string, err error) {
 // lastIncompleteList is protected by the lock of status.
 var lastIncompleteList string
 
-func printStatus() {
+func printStatus(report map[string]any) {
 	status.Lock()
-	report := map[string]any{"counters": maps.Clone(status.counters), "last_error": status.lastError}
+	report["counters"], report["last_error"] = maps.Clone(status.counters), status.lastError
 	report["last_incomplete_list"] = lastIncompleteList
 	status.Unlock()
 	check(json.NewEncoder(os.Stdout).Encode(report))
@@ -103,12 +114,10 @@ func main() {
 	route(*address)
 	debug.SetGCPercent(200)
 	check(json.Unmarshal(must(os.ReadFile(*podsFile)), &pods))
-	for number, p := range pods {
-		p.number = number
-		podsByIP[p.IP] = p
-	}
+	assignApplications()
 	var repeat func(time.Duration)
-	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); printStatus() {
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		report := map[string]any{}
 		switch command, argument, _ := strings.Cut(lines.Text(), " "); command {
 		case "start":
 			startFleet()
@@ -121,8 +130,22 @@ func main() {
 			repeat = prepareRequests(argument)
 		case "repeat":
 			repeat(must(time.ParseDuration(argument)))
+		case "add":
+			fields := strings.Split(argument, " ")
+			addPod(podsByUID[fields[0]], fields[1], fields[2], fields[3])
+		case "starting":
+			report["starting"] = listStartingPods()
+		case "ready":
+			time.AfterFunc(deliveryAllowance, podsByUID[argument].markDue)
+		case "retire":
+			podsByUID[argument].retire()
+		case "stop":
+			go podsByUID[argument].stop()
+		case "compare":
+			report["outdated_lists"], report["drop_seconds"] = compareViews()
 		default:
 			log.Fatalf("unknown command %q", command)
 		}
+		printStatus(report)
 	}
 }

@@ -10,7 +10,7 @@ import (
 func compressPush(body string) []byte {
 	var packed bytes.Buffer
 	writer := gzip.NewWriter(&packed)
-	writer.Write((&connection{pod: &pod{}}).encode("NotifySubscriberRequest", body))
+	writer.Write((&connection{client: &client{pod: &pod{}}}).encode("NotifySubscriberRequest", body))
 	writer.Close()
 	return append(binary.BigEndian.AppendUint32([]byte{1}, uint32(packed.Len())), packed.Bytes()...)
 }

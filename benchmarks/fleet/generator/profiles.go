@@ -12,9 +12,22 @@ const (
 	calledApplications    = 10
 	exportedInterfaces    = 5
 	referencesPerProvider = 2
+	popularApplication    = 999999
 )
 
 var profiles = map[string]func(*pod) []*client{"spring": makeSpringClients, "dubbo": makeDubboClients}
+
+func makeClients(p *pod) []*client {
+	popular := applicationService(popularApplication)
+	if p.application == popularApplication {
+		return []*client{{module: "naming", requests: []request{popular.change("register", p, springMetadata)}}}
+	}
+	clients := profiles[*profile](p)
+	if *popularPods > 0 {
+		clients[0].requests = append(clients[0].requests, popular.subscribe())
+	}
+	return clients
+}
 
 // The name of every service ends with the number of its application, so that a push can be checked.
 type service struct {
@@ -39,11 +52,11 @@ func (s service) fields() string {
 }
 
 func (s service) subscribe() request {
-	return request{"SubscribeServiceRequest", `{` + s.fields() + `,"subscribe":true,"clusters":""}`, s.application}
+	return request{"SubscribeServiceRequest", `{` + s.fields() + `,"subscribe":true,"clusters":""}`, s}
 }
 
 func (s service) lookUp() request {
-	return request{"ServiceQueryRequest", `{` + s.fields() + `,"cluster":"","healthyOnly":false,"udpPort":0}`, s.application}
+	return request{"ServiceQueryRequest", `{` + s.fields() + `,"cluster":"","healthyOnly":false,"udpPort":0}`, s}
 }
 
 // change returns a registration or a deregistration of the pod's instance, depending on the verb.
@@ -51,7 +64,7 @@ func (s service) change(verb string, p *pod, metadata string) request {
 	return request{"InstanceRequest", fmt.Sprintf(`{%s,"type":"%sInstance","instance":{"ip":"%s","port":%d,`+
 		`"weight":1.0,"healthy":true,"enabled":true,"ephemeral":true,"clusterName":"DEFAULT","metadata":{%s},`+
 		`"instanceHeartBeatInterval":5000,"instanceHeartBeatTimeOut":15000,"ipDeleteTimeout":30000}}`,
-		s.fields(), verb, p.IP, applicationPort, metadata), s.application}
+		s.fields(), verb, p.IP, applicationPort, metadata), s}
 }
 
 func listen(group string, dataIDs ...string) request {
@@ -65,9 +78,8 @@ func listen(group string, dataIDs ...string) request {
 
 // providers returns the applications that the pod calls, which are those that started just before its own.
 func (p *pod) providers() (found []int) {
-	applications := len(pods) / podsPerApplication
 	for distance := 1; distance <= min(calledApplications, applications); distance++ {
-		found = append(found, (p.application()+applications-distance)%applications)
+		found = append(found, (p.application+applications-distance)%applications)
 	}
 	return found
 }
@@ -75,7 +87,7 @@ func (p *pod) providers() (found []int) {
 const springMetadata = `"preserved.register.source":"SPRING_CLOUD"`
 
 func makeSpringClients(p *pod) []*client {
-	own := applicationService(p.application())
+	own := applicationService(p.application)
 	naming := []request{own.change("register", p, springMetadata)}
 	for _, provider := range p.providers() {
 		naming = append(naming, applicationService(provider).subscribe())
@@ -97,7 +109,7 @@ const dubboInterfaceMetadata = `"application":"%[1]s","category":"providers","de
 	`"prefer.serialization":"hessian2,fastjson2","service-name-mapping":"true","side":"provider","timestamp":"%[3]d"`
 
 func makeDubboClients(p *pod) []*client {
-	own, started := applicationService(p.application()), p.started.UnixMilli()
+	own, started := applicationService(p.application), p.started.UnixMilli()
 	applications := []request{own.change("register", p, fmt.Sprintf(dubboApplicationMetadata, own.application, started))}
 	rules := []string{own.name + ".configurators", own.name + ".condition-router", own.name + ".migration"}
 	var interfaces []request

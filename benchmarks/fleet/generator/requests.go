@@ -3,7 +3,6 @@ package main
 import (
 	"bytes"
 	"errors"
-	"fmt"
 	"log"
 	"strings"
 	"sync"
@@ -29,10 +28,7 @@ var operations = map[string]func(c *connection, n int) error{
 		if err != nil {
 			return err
 		}
-		if hosts := response.list().hosts; hosts != podsPerApplication {
-			return fmt.Errorf("the list has %d instances instead of %d", hosts, podsPerApplication)
-		}
-		return checkList(response.list(), 0)
+		return checkLookup(response, applicationService(0))
 	},
 	"read": func(c *connection, _ int) error {
 		response, err := c.call(request{kind: "ConfigQueryRequest", body: `{` + configKey + `}`})
@@ -43,7 +39,7 @@ var operations = map[string]func(c *connection, n int) error{
 	},
 	"write": func(c *connection, n int) error {
 		verb := [...]string{"register", "deregister"}[n%2]
-		_, err := c.call(applicationService(100+c.pod.application()).change(verb, c.pod, springMetadata))
+		_, err := c.call(applicationService(100+c.client.pod.application).change(verb, c.client.pod, springMetadata))
 		return err
 	},
 }
@@ -57,10 +53,10 @@ func prepareRequests(name string) func(time.Duration) {
 	forEachPod(func(p *pod) {
 		p.started = time.Now()
 		var c *connection
-		retry(func() (err error) { c, err = p.connect("naming"); return err })
+		retry(func() (err error) { c, err = (&client{pod: p, module: "naming"}).connect(); return err })
 		connections[p.number] = c
 		send := func(r request) { retry(func() error { _, err := c.call(r); return err }) }
-		send(applicationService(p.application()).change("register", p, springMetadata))
+		send(applicationService(p.application).change("register", p, springMetadata))
 		if name == "read" && p.number == 0 {
 			send(request{kind: "ConfigPublishRequest", body: `{` + configKey + `,` + string(configContent) + `,"additionMap":{}}`})
 		}
@@ -81,7 +77,7 @@ func prepareRequests(name string) func(time.Duration) {
 		// The servers are suspended between rounds. After such a stall, Rollbook keeps the instances of clients
 		// that disconnect, which would make the lists of later rounds longer. Deregister them explicitly.
 		forEachPod(func(p *pod) {
-			leave := applicationService(p.application()).change("deregister", p, springMetadata)
+			leave := applicationService(p.application).change("deregister", p, springMetadata)
 			if _, err := connections[p.number].call(leave); err != nil {
 				countError("failed_requests", err)
 			}

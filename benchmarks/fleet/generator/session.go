@@ -26,12 +26,13 @@ var ping, goodbye = []byte("\x81\xa4type\xa4ping"), []byte("\xa4type\xa7goodbye"
 func (p *pod) keepSession(onReady func()) {
 	description := fmt.Sprintf("process=%032x&parse_errors=true&reloads=false&checks=false&check_time=0", rand.Uint64())
 	backoff, skipsDelay := *minBackoff, false
-	for {
+	for !p.isStopped.Load() {
 		ws, err := p.openWebSocket("/session", "rollbook.v1.msgpack", description, time.Now().Add(*connectTimeout))
 		if err != nil {
 			countError("failed_attempts", err)
 		} else {
 			since := time.Now()
+			p.session.Store(ws)
 			count("established", 1)
 			count("ready", 1)
 			onReady()
@@ -44,7 +45,7 @@ func (p *pod) keepSession(onReady func()) {
 		}
 		// After a 503, the SDK skips every other delay, because another replica may be available.
 		skipsDelay = err == errUnavailable && !skipsDelay
-		if !skipsDelay {
+		if !skipsDelay && !p.isStopped.Load() {
 			time.Sleep(rand.N(backoff))
 			backoff = min(2*backoff, *maxBackoff)
 		}

@@ -15,6 +15,9 @@ import (
 
 const opBinary, opClose, opPing, opPong = 2, 8, 9, 10
 
+// This payload of a close frame is the status code 1000.
+var normalClosure = []byte{0x03, 0xe8}
+
 var errUnavailable = errors.New("the registry responded with 503")
 
 // dial opens a TCP connection from the pod's own address. The deadline stays in effect until it is reset.
@@ -23,10 +26,20 @@ func (p *pod) dial(deadline time.Time) (net.Conn, error) {
 	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(p.IP)}, Deadline: deadline, KeepAlive: -1}
 	choices := *endpoints.Load()
 	socket, err := dialer.Dial("tcp", choices[rand.N(len(choices))])
-	if err == nil {
-		socket.SetDeadline(deadline)
+	if err != nil {
+		return nil, err
 	}
-	return socket, err
+	socket.SetDeadline(deadline)
+	return countingSocket{socket}, nil
+}
+
+// A countingSocket counts the bytes that the server sends, including the overhead of TLS.
+type countingSocket struct{ net.Conn }
+
+func (s countingSocket) Read(buffer []byte) (int, error) {
+	n, err := s.Conn.Read(buffer)
+	count("received_bytes", n)
+	return n, err
 }
 
 // A webSocket presents the payloads of its messages as one stream of bytes. Each write becomes one message.

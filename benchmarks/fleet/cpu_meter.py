@@ -1,0 +1,18 @@
+"""Measures the CPU use of another process more precisely than ``/proc``, which counts in steps of 10 ms."""
+
+from __future__ import annotations
+
+import time
+
+
+class CpuMeter:
+    """Measures all threads of a process, including those that exit, from the creation of the meter."""
+
+    def __init__(self, pid: int) -> None:
+        # This is how clock_getcpuclockid(3), which Python does not expose, encodes a process ID on Linux.
+        self._clock = ~pid << 3 | 2
+        self._began, self._used = time.monotonic(), time.clock_gettime(self._clock)
+
+    def read_cores(self) -> float:
+        """Return the average number of cores that the process has used so far."""
+        return (time.clock_gettime(self._clock) - self._used) / (time.monotonic() - self._began)
