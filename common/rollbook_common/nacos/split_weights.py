@@ -220,9 +220,14 @@ def pad_dubbo_timestamp(metadata: dict[str, str]) -> dict[str, str]:
     return metadata | {"timestamp": padded, _DUBBO_MARKS["timestamp"]: f"{registered}:{padded}"}
 
 
+def read_registered_weight(derived: Instance) -> float:
+    """Return the weight that an instance had before `SplitWeights` gave it a weight above 0."""
+    return float(derived.metadata[SPLIT_WEIGHT_KEY].partition(":")[0])
+
+
 def make_repeatable(derived: Instance, copies: int) -> Instance:
     """Prepare an instance from `SplitWeights` to be listed ``copies`` times, each with a weight of 1."""
-    registered = derived.metadata[SPLIT_WEIGHT_KEY].partition(":")[0]
+    registered = read_registered_weight(derived)
     metadata = derived.metadata | {SPLIT_WEIGHT_KEY: f"{registered}:1.0", _COPIES_KEY: str(copies)}
     if "weight" in metadata:  # Like Dubbo, Spring's weighted load balancer reads this key.
         metadata |= {"weight": "1", _DUBBO_MARKS["weight"]: f"{metadata['weight']}:1"}

@@ -4,6 +4,11 @@ Spring Cloud LoadBalancer and Ribbon ignore weights and use round robin. Neither
 remove duplicates, so an instance receives calls in proportion to how often it is listed. Every entry has a
 weight of 1, so a load balancer that does use weights produces the same shares.
 
+Every caller has to parse the repeated entries, so the list is the shortest one that is even and accurate. A
+list is even if instances with the same subset and weight are listed equally often. It is accurate if every
+subset's share is within both `RELATIVE_ERROR` and `ABSOLUTE_ERROR` of its target. For example, 29 instances
+and a canary at 5% need 61 entries: two for each of the 29, and three for the canary.
+
 Switching the caller to a weighted load balancer instead would also change how it balances services without a
 split, and would not work with Ribbon.
 """
@@ -12,12 +17,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import NO_PORT
-from rollbook.model.traffic_split import find_subset
-from rollbook_common.nacos.split_weights import is_dubbo_provider, make_repeatable
-from rollbook_common.program.pausable_computations import sort_in_steps, split_into_steps
+from rollbook.model.traffic_split import compute_shares, find_subset
+from rollbook_common.nacos.split_weights import is_dubbo_provider, make_repeatable, read_registered_weight
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, sort_in_steps, split_into_steps
 from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:
@@ -27,13 +32,26 @@ if TYPE_CHECKING:
     from rollbook.model.traffic_split import Subset
     from rollbook_common.program.pausable_computations import Steps
 
+RELATIVE_ERROR: Final = 0.05
+ABSOLUTE_ERROR: Final = 0.01
+
 MAX_ENTRIES: Final = 1000
-"""List length that allows steps of 0.1%. Large services can use `MAX_AVERAGE_COPIES` entries per instance."""
+"""A list of 1,000 entries can represent any percentage to one decimal place."""
 MAX_AVERAGE_COPIES: Final = 4
+"""A large service can exceed `MAX_ENTRIES`, up to this many entries per instance."""
 
 MAX_LIST_BYTES: Final = 4 * 1024 * 1024
 """Repetition never makes a list larger than this. The Java client rejects messages above 10 MiB."""
 _ENTRY_BYTES: Final = 400  # without the metadata
+
+_ROUNDING_MARGIN: Final = 1e-9
+
+
+class _Group(NamedTuple):
+    """The instances of one subset that have the same registered weight."""
+
+    subset: int
+    weight: float
 
 
 def repeat_entries(shown: list[Instance], split: Sequence[Subset], *, protected: bool) -> Steps[None]:
@@ -41,7 +59,7 @@ def repeat_entries(shown: list[Instance], split: Sequence[Subset], *, protected:
 
     A Dubbo service is left as it is, because Dubbo follows the weights and does not expect duplicates.
     """
-    serving, others = [], []
+    serving, groups, others = [], [], []
     total_weight = total_bytes = 0.0
     for part in split_into_steps(shown):
         for instance in part:
@@ -49,6 +67,7 @@ def repeat_entries(shown: list[Instance], split: Sequence[Subset], *, protected:
                 return
             if instance.weight and instance.port != NO_PORT and (instance.healthy or protected):
                 serving.append(instance)
+                groups.append(_Group(find_subset(split, instance), read_registered_weight(instance)))
                 total_weight += instance.weight
                 total_bytes += instance.weight * (_ENTRY_BYTES + metadata_size(instance.metadata))
             else:
@@ -58,23 +77,39 @@ def repeat_entries(shown: list[Instance], split: Sequence[Subset], *, protected:
         return
     wanted = max(MAX_ENTRIES, MAX_AVERAGE_COPIES * len(serving))
     affordable = max(len(serving), MAX_LIST_BYTES * total_weight / total_bytes)
-    scale = min(1.0, min(wanted, affordable) / total_weight)
+    max_length = min(wanted, affordable)
 
+    copies_by_group = yield from _find_even_copies(Counter(groups), split, int(max_length))
+    scale = min(1.0, max_length / total_weight)
     assigned = [0.0] * (len(split) + 1)
     sizes: Counter[int] = Counter()
     counted = []
-    for part in split_into_steps(serving):
-        for instance in part:
-            # Round the subset's running total rather than each weight, so that rounding errors do not add up.
-            subset = find_subset(split, instance)
-            before = math.ceil(assigned[subset] * scale)
-            assigned[subset] += instance.weight
-            copies = math.ceil(assigned[subset] * scale) - before
+    for pairs in split_into_steps(list(zip(serving, groups, strict=True))):
+        for instance, group in pairs:
+            subset = group.subset
+            if copies_by_group is not None:
+                copies = copies_by_group[group]
+            else:
+                # An even list would be too long, so keep only the shares of the subsets. Round the subset's
+                # running total rather than each weight, so that rounding errors do not add up.
+                before = math.ceil(assigned[subset] * scale)
+                assigned[subset] += instance.weight
+                copies = math.ceil(assigned[subset] * scale) - before
             counted.append((make_repeatable(instance, copies), copies, subset, sizes[subset]))
             sizes[subset] += 1
         yield
+    shown[:] = (yield from _interleave_copies(counted, sizes)) + others
 
-    # Spread each subset evenly over the list, so that a short burst of calls already has the right shares.
+
+def _interleave_copies(
+    counted: list[tuple[Instance, int, int, int]], sizes: Counter[int]
+) -> Steps[list[Instance]]:
+    """Spread each subset evenly over the list, so that a short burst of calls already has the right shares.
+
+    Args:
+        counted: Each instance, with its number of copies, its subset, and its position within that subset.
+        sizes: The number of instances in each subset.
+    """
     positions: list[tuple[float, Instance]] = []
     for rows in split_into_steps(counted):
         for instance, copies, subset, rank in rows:
@@ -82,4 +117,62 @@ def repeat_entries(shown: list[Instance], split: Sequence[Subset], *, protected:
             positions += [((n + offset) / copies, instance) for n in range(copies)]
         yield
     ordered = yield from sort_in_steps(positions, key=lambda position: position[0])
-    shown[:] = [instance for _, instance in ordered] + others
+    return [instance for _, instance in ordered]
+
+
+def _find_even_copies(
+    sizes: Counter[_Group], split: Sequence[Subset], max_length: int
+) -> Steps[dict[_Group, int] | None]:
+    """Return how often to list each instance of a group, or ``None`` if no list up to the limit will do."""
+    totals = [0.0] * (len(split) + 1)
+    for group, size in sizes.items():
+        totals[group.subset] += group.weight * size
+    shares = compute_shares(split, [bool(total) for total in totals])
+
+    # Compute the smallest and the largest fraction of the list that one instance of each group can take. If
+    # every instance is within its subset's relative tolerance, so is the subset.
+    bounds = []
+    for group in sizes:
+        share = shares[group.subset]
+        tolerance = min(RELATIVE_ERROR * share, ABSOLUTE_ERROR) + _ROUNDING_MARGIN
+        part = group.weight / totals[group.subset]
+        bounds.append((part * (share - tolerance), part * (share + tolerance)))
+
+    work = 0
+    for length in range(sizes.total(), max_length + 1):
+        choices = []
+        for smallest, largest in bounds:
+            allowed = range(max(1, math.ceil(smallest * length)), math.floor(largest * length) + 1)
+            if not allowed:
+                break
+            choices.append(allowed)
+        else:
+            if copies := (yield from _choose_copies(list(sizes.values()), choices, length)):
+                return dict(zip(sizes, copies, strict=True))
+        work += len(choices) + 1
+        if work >= ITEMS_PER_STEP:
+            work = 0
+            yield
+    return None
+
+
+def _choose_copies(sizes: list[int], choices: list[range], length: int) -> Steps[list[int] | None]:
+    """Choose the copies per instance for each group, so that the list has exactly ``length`` entries."""
+    # Bit n of `reachable[k]` is set if the first k groups can fill n entries.
+    reachable = [1]
+    for size, allowed in zip(sizes, choices, strict=True):
+        lengths = 0
+        for copies in allowed:
+            lengths |= reachable[-1] << size * copies
+        reachable.append(lengths)
+        yield
+    if not reachable.pop() >> length & 1:
+        return None
+    # Walk backward, and give each group a number that the groups before it can complete.
+    chosen = []
+    for size, allowed in zip(reversed(sizes), reversed(choices), strict=True):
+        before = reachable.pop()
+        copies = next(n for n in allowed if size * n <= length and before >> length - size * n & 1)
+        chosen.append(copies)
+        length -= size * copies
+    return chosen[::-1]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections import Counter
+from fractions import Fraction
 
 import pytest
 
@@ -24,7 +26,10 @@ def an_instance(port, **fields):
 
 
 def repeat(instances, percent):
-    split = [Subset(selector="track=canary", percent=percent)]
+    return repeat_for_split(instances, [Subset(selector="track=canary", percent=percent)])
+
+
+def repeat_for_split(instances, split):
     weights = SplitWeights(split, protected=False)
     weights.count(instances)
     shown = weights.apply(instances)
@@ -38,9 +43,53 @@ def share(entries):
 
 def test_the_canary_is_spread_over_a_short_list():
     entries = repeat(make_instances(3, 1), 5)
-    assert Counter(each.port for each in entries) == {1: 19, 2: 19, 3: 19, 4: 3}
-    assert [share(entries[start : start + 20]) for start in (0, 20, 40)] == [0.05] * 3
+    assert Counter(each.port for each in entries) == {1: 13, 2: 13, 3: 13, 4: 2}
+    assert [share(entries[start : start + 20]) for start in (0, 20)] == [0.05] * 2
     assert {each.weight for each in entries} == {1}
+
+
+def test_one_canary_among_30_instances_needs_61_entries():
+    copies = Counter(each.port for each in repeat(make_instances(29, 1), 5))
+    assert copies == dict.fromkeys(range(1, 30), 2) | {30: 3}
+
+
+def is_accurate(counts, percentages):
+    shares = [Fraction(100 * count, sum(counts)) for count in counts]
+    return all(abs(s - p) <= min(Fraction(p, 20), 1) for s, p in zip(shares, percentages, strict=True))
+
+
+@pytest.mark.parametrize("percentages", [(5, 95), (50, 50), (20, 80), (10, 30, 60), (33, 33, 34)])
+def test_no_shorter_list_is_even_and_accurate(percentages):
+    rng = random.Random(1)
+    split = [Subset(selector=f"track={n}", percent=p) for n, p in enumerate(percentages[:-1])]
+    for _ in range(5):
+        sizes = [rng.randint(1, 7) for _ in percentages]
+        tracks = [track for track, size in enumerate(sizes) for _ in range(size)]
+        instances = [an_instance(port, metadata={"track": str(t)}) for port, t in enumerate(tracks, 1)]
+        entries = repeat_for_split(instances, split)
+        copies = Counter(each.port for each in entries)
+        assert len(copies) == len(instances)
+        assert len({(tracks[port - 1], count) for port, count in copies.items()}) == len(sizes)
+        by_track = Counter(each.metadata["track"] for each in entries)
+        assert is_accurate([by_track[str(track)] for track in range(len(sizes))], percentages)
+        candidates = itertools.product(*(range(size, len(entries), size) for size in sizes))
+        assert not any(is_accurate(c, percentages) for c in candidates if sum(c) < len(entries))
+
+
+def test_registered_weights_divide_the_share_of_a_subset():
+    instances = make_instances(2, 1)
+    instances[0] = an_instance(1, weight=3.0, metadata={"track": "stable"})
+    assert Counter(each.port for each in repeat(instances, 20)) == {1: 3, 2: 1, 3: 1}
+
+
+def test_a_subset_without_instances_leaves_an_unrepeated_list():
+    assert len(repeat(make_instances(7, 0), 5)) == 7
+
+
+def test_the_shares_are_kept_if_an_even_list_would_be_too_long():
+    entries = repeat(make_instances(7, 30), 1)
+    assert len(entries) <= 1002
+    assert share(entries) == pytest.approx(0.01, abs=0.001)
 
 
 @pytest.mark.slow
@@ -50,7 +99,7 @@ def test_the_share_holds_at_any_scale_and_the_list_stays_bounded():
         stable, canaries = rng.choice([1, 2, 7, 40, 600]), rng.choice([1, 3, 30])
         percent = rng.choice([0.1, 1, 5, 33.3, 99])
         entries = [each for each in repeat(make_instances(stable, canaries), percent) if each.weight]
-        assert abs(share(entries) - percent / 100) <= 0.02 * percent / 100 + 0.001
+        assert abs(share(entries) - percent / 100) <= min(0.05 * percent / 100 + 0.001, 0.01)
         assert len(entries) <= max(1000, 4 * (stable + canaries)) + 2
 
 
