@@ -44,6 +44,9 @@ class UdpPushCodec(Protocol):
     def encode_udp_push(self, service: ServiceKey, clusters: str, token: int) -> bytes | None:
         """Return the datagram, or ``None`` if the list is obviously too large for one."""
 
+    def digest_udp_list(self, service: ServiceKey, clusters: str) -> int | None:
+        """Return a number that identifies what subscribers see, or ``None`` if the list is too large."""
+
     def decode_udp_ack(self, data: bytes) -> int | None:
         """Return the acknowledged token, or ``None`` if the datagram is not an acknowledgment."""
 
@@ -69,6 +72,7 @@ class UdpPushSocket(asyncio.DatagramProtocol):
         self.port = 0
         self.subscriptions = UdpSubscriptions(
             codec.encode_udp_push,
+            digest_list=codec.digest_udp_list,
             clock=clock,
             schedule_send=self._schedule_send,
             meter=meter,

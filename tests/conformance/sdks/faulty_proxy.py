@@ -43,6 +43,8 @@ class FaultyProxy:
         self.connect_delay = 0.0
         """Seconds for which each new connection is held up."""
         self._delayed = 0
+        self.forwarded_bytes = 0
+        """The number of bytes forwarded over TCP, in both directions."""
         self.polls = 0
         """The number of instance list requests forwarded."""
         self.config_reads = 0
@@ -127,6 +129,7 @@ class FaultyProxy:
         with contextlib.suppress(OSError):
             while data := await source.read(1 << 16):
                 await self._flowing.wait()
+                self.forwarded_bytes += len(data)
                 # These clients send request headers in a single write, so no reassembly is needed.
                 sink.write(change(data) if change else data)
                 await sink.drain()

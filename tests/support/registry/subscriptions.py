@@ -11,9 +11,10 @@ class SubscriptionsHarness:
 
     def __init__(self, state, boot="b1"):
         self.state = state
+        self.now = 0.0
         self.subscriptions = Subscriptions(
             boot=boot, get_service=state.catalog.get_service,
-            services_in=state.catalog.services.services_in, wall=lambda: 0.0, clock=lambda: 0.0,
+            services_in=state.catalog.services.services_in, wall=lambda: 0.0, clock=lambda: self.now,
             on_acknowledged=lambda _: None, on_coalesced=lambda _: None,
         )  # fmt: skip
 

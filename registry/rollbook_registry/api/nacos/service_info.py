@@ -15,6 +15,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+import xxhash
 
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT
@@ -287,6 +288,14 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
             ip_delete_timeout=_timing_millis(metadata, REMOVE_AFTER_KEY, settings.remove_after),
             instance_id_generator=metadata.get(ID_GENERATOR_KEY) if metadata else "simple",
         )
+
+
+def digest_encoded_list(data: bytes | bytearray) -> int:
+    """Return a digest of an encoded `ServiceInfo` without ``lastRefTime``, which every change increases."""
+    start = data.rindex(b'"lastRefTime":')  # The field follows the hosts, so metadata cannot imitate it.
+    digest = xxhash.xxh3_128(memoryview(data)[:start])
+    digest.update(data[data.index(b",", start) :])
+    return digest.intdigest()
 
 
 def _apply_split(

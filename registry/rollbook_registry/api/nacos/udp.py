@@ -23,7 +23,7 @@ from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_registry.api.http.services.list_cache import LARGE_LIST_INSTANCES
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import NacosSubscription
-from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
+from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery, digest_encoded_list
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
 from rollbook_registry.discovery.subscriptions.subscriber_reports import (
     ClientSubscription,
@@ -101,6 +101,18 @@ class NacosUdpCodec:
         self._service_info_cache = context.service_info_cache
 
     def encode_udp_push(self, service: ServiceKey, feed: str, token: int) -> bytes | None:
+        data = self._encode_list(service, feed)
+        if data is None:
+            return None
+        packet = _encode(_PushPacket("dom", data.decode(), token))
+        # Favor speed over size, and omit the timestamp so that the output is deterministic.
+        return packet if len(packet) < MIN_GZIP_BYTES else gzip.compress(packet, compresslevel=1, mtime=0)
+
+    def digest_udp_list(self, service: ServiceKey, feed: str) -> int | None:
+        data = self._encode_list(service, feed)
+        return None if data is None else digest_encoded_list(data)
+
+    def _encode_list(self, service: ServiceKey, feed: str) -> bytes | None:
         feed, *machine = feed.split(_MACHINE_SEPARATOR)
         lists, clusters = self._service_info_cache, feed.removesuffix(_SPRING_FEED)
         query = ServiceInfoQuery(NacosTransport.UDP, clusters, is_for_spring=clusters != feed)
@@ -108,10 +120,7 @@ class NacosUdpCodec:
         is_large = data is None and lists.is_large_list(service)
         if is_large and len(lists.select_shown(service, query)[0]) > LARGE_LIST_INSTANCES:
             return None
-        data = data or lists.get_encoded_list(service, query)
-        packet = _encode(_PushPacket("dom", data.decode(), token))
-        # Favor speed over size, and omit the timestamp so that the output is deterministic.
-        return packet if len(packet) < MIN_GZIP_BYTES else gzip.compress(packet, compresslevel=1, mtime=0)
+        return data or lists.get_encoded_list(service, query)
 
     def decode_udp_ack(self, data: bytes) -> int | None:
         if len(data) > MAX_ACK_BYTES:

@@ -137,6 +137,7 @@ class SessionServer:
         registry.listeners[PodsEnded].append(self._announce_ended_pods)
         registry.initial_sync.completion_listeners.append(self.announce_initial_sync)
         registry.subscriptions.on_pending = self._schedule_push
+        registry.subscriptions.call_later = self._call_later
 
     def routes(self) -> list[Route]:
         return [
@@ -238,6 +239,10 @@ class SessionServer:
     def _schedule_push(self) -> None:
         # Push in the next iteration, so that responses go out first and changes are batched.
         asyncio.get_running_loop().call_soon(self._send_pushes)
+
+    @staticmethod
+    def _call_later(seconds: float, callback: Callable[[], None]) -> None:
+        asyncio.get_running_loop().call_later(seconds, callback)
 
     def _send_pushes(self) -> None:
         self._registry.commit()  # A subscriber must not learn of a removal that a crash could still undo.

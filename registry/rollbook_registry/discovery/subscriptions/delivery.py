@@ -2,11 +2,14 @@
 
 A change only marks its service as dirty, so publishers never wait for subscribers. ``send_changes`` later
 sends a bounded number of frames per call, and queues a notice for subscribers that are blocked by flow
-control.
+control. `push_rounds` delays the changes of a service that is expensive to push.
 
 A subscriber first receives the full list. Each subscription has at most one frame in flight. Once the
 subscriber acknowledges that frame, it receives all subsequent changes as a single delta, or the full list if
 the service's change log no longer reaches back to its version.
+
+Nacos clients receive full lists, which omit some instances. If such a list is the same as the one that the
+client has acknowledged, it is not sent, and the new version counts as acknowledged.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from rollbook.model.digest import format_digest
 from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice, make_unsubscribed_frame
 from rollbook_registry.discovery.subscriptions.large_lists import LargeListQueue
-from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, QUEUED_VERSION
+from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, QUEUED_VERSION, FullListFrame
+from rollbook_registry.discovery.subscriptions.push_rounds import add_push_cost
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -27,6 +31,7 @@ if TYPE_CHECKING:
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
     from rollbook_registry.discovery.subscriptions.list_frames import ListFrames
+    from rollbook_registry.discovery.subscriptions.push_rounds import PushRounds
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
         KnownList,
         Subscriber,
@@ -60,6 +65,7 @@ class ListDelivery:
         frames: ListFrames,
         notices: NoticeQueue,
         barriers: VersionBarriers[object],
+        rounds: PushRounds,
         *,
         get_service: Callable[[ServiceKey], Service | None],
         wall: Callable[[], float],
@@ -71,13 +77,13 @@ class ListDelivery:
         self._frames = frames
         self._notices = notices
         self._barriers = barriers
+        self._rounds = rounds
         self._get_service = get_service
         self._wall = wall
         self._clock = clock
         self._on_acknowledged = on_acknowledged
         self._on_coalesced = on_coalesced
         self._on_removal_acknowledged = on_removal_acknowledged
-        self._changed_topics: dict[Topic, float] = {}
         self._delivery: _ChangeDelivery | None = None
         self._large_lists = LargeListQueue(
             self._encode_large_list, self._send_large_list, abandon=self._start_ack_timeout
@@ -99,7 +105,7 @@ class ListDelivery:
         known_version = self._frames.parse_revision(revision) if revision else None
         self._unacknowledged.pop(subscription, None)
         self._large_lists.discard_subscription(subscription)
-        subscription.changed_at = subscription.pending_at = None
+        subscription.changed_at = subscription.pending_at = subscription.sent_digest = None
         if digest and digest == format_digest(current_digest):
             subscription.sent_version = subscription.acked_version = current_version
             self._notices.discard_notice(subscriber, key)
@@ -120,6 +126,16 @@ class ListDelivery:
             return None
         return self._frames.make_unchanged_frame(key, service)
 
+    def note_lookup(self, subscriber: Subscriber, key: ServiceKey) -> None:
+        """Record that a subscriber is looking up a service, and may replace its list with the response.
+
+        If the response is newer than the last push and the service then changes back, the next list must be
+        pushed, although it is the same as the last one.
+        """
+        subscription, service = subscriber.subscriptions.get(key), self._get_service(key)
+        if subscription is not None and subscription.sent_version != (service.version if service else 0):
+            subscription.sent_digest = None
+
     def stop_delivery(self, subscription: Subscription) -> None:
         """Discard what is pending for a subscription that has been removed from its topic."""
         topic = subscription.topic
@@ -127,24 +143,25 @@ class ListDelivery:
         self._unacknowledged.pop(subscription, None)
         self._large_lists.discard_subscription(subscription)
         if not topic.subscriptions:
-            self._changed_topics.pop(topic, None)
+            self._rounds.remove_topic(topic)
         self._barriers.stop_waiting(subscription)
 
     # --- sending ---------------------------------------------------------------------------------------
 
     @property
     def has_unsent_changes(self) -> bool:
-        return bool(self._delivery or self._changed_topics or self._large_lists.has_work)
+        return bool(self._delivery or self._rounds.has_queued_topics or self._large_lists.has_work)
 
     def queue_change(self, topic: Topic) -> None:
         topic.changed_at = self._wall()
-        self._changed_topics.setdefault(topic, self._clock())
+        self._rounds.add_change(topic)
 
     def flush_topic(self, topic: Topic) -> None:
         """Deliver a topic's pending change to all of its subscriptions immediately."""
         is_sending = self._delivery is not None and self._delivery.topic is topic
-        if topic in self._changed_topics or is_sending:
-            self._send_change(topic, self._changed_topics.pop(topic, self._clock()), topic.subscriptions)
+        changed_at = self._rounds.remove_topic(topic)
+        if changed_at is not None or is_sending:
+            self._send_change(topic, self._clock() if changed_at is None else changed_at, topic.subscriptions)
 
     def send_changes(self, limit: int) -> None:
         """Deliver changes to up to ``limit`` subscriptions."""
@@ -159,9 +176,8 @@ class ListDelivery:
             self._large_lists.continue_sending()
 
     def _next_delivery(self) -> _ChangeDelivery | None:
-        if self._delivery is None and self._changed_topics:
-            topic = next(iter(self._changed_topics))
-            changed_at = self._changed_topics.pop(topic)
+        if self._delivery is None and (started := self._rounds.start_round()) is not None:
+            topic, changed_at = started
             self._delivery = _ChangeDelivery(topic, changed_at, iter(list(topic.subscriptions)))
         return self._delivery
 
@@ -218,10 +234,23 @@ class ListDelivery:
         if data is None:
             subscription.sent_version = QUEUED_VERSION
             self._large_lists.add_subscription(subscription)
-        else:
-            subscription.sent_version = version
-            self._unacknowledged.setdefault(subscription, self._clock())
-        return data
+            return None
+        return data if self._prepare_push(subscription, version, data) else None
+
+    def _prepare_push(self, subscription: Subscription, version: int, data: bytes) -> bool:
+        """Bring a subscription to a version, and return whether that requires sending the frame."""
+        subscription.sent_version = version
+        if isinstance(data, FullListFrame):
+            if data.digest == subscription.sent_digest and subscription not in self._unacknowledged:
+                subscription.changed_at = None
+                self._confirm_version(subscription, version)
+                return False
+            subscription.sent_digest = data.digest
+        now = self._clock()
+        self._unacknowledged.setdefault(subscription, now)
+        if subscription.changed_at is not None:  # An initial list is not part of a round.
+            add_push_cost(subscription, data, now)
+        return True
 
     def _encode_large_list(self, subscription: Subscription) -> Steps[tuple[int, bytes]]:
         topic, subscriber = subscription.topic, subscription.subscriber
@@ -235,12 +264,12 @@ class ListDelivery:
         if subscriber.blocked:
             subscription.sent_version = subscription.acked_version = NO_VERSION
             self._notices.queue_notice(subscriber, subscription.topic.key, Notice.LIST)
-        else:
-            subscription.sent_version = version
-            self._start_ack_timeout(subscription)
-            # A private instance may have been registered while the subscription was queued.
-            key, revision = subscription.topic.key, self._frames.format_revision(version)
-            subscriber.send_frame(subscriber.encode_private_push(key, revision) or data)
+            return
+        # A private instance may have been registered while the subscription was queued.
+        key, revision = subscription.topic.key, self._frames.format_revision(version)
+        data = subscriber.encode_private_push(key, revision) or data
+        if self._prepare_push(subscription, version, data):
+            subscriber.send_frame(data)
 
     def _start_ack_timeout(self, subscription: Subscription) -> None:
         self._unacknowledged.setdefault(subscription, self._clock())
@@ -263,20 +292,23 @@ class ListDelivery:
         version = self._frames.parse_revision(revision)
         if version is None or version != subscription.sent_version:
             return
-        subscription.acked_version = version
         self._unacknowledged.pop(subscription, None)
         if subscription.changed_at is not None:
             self._on_acknowledged(self._clock() - subscription.changed_at)
             subscription.changed_at = None
+        self._confirm_version(subscription, version)
+
+    def _confirm_version(self, subscription: Subscription, version: int) -> None:
+        subscription.acked_version = version
         self._barriers.acknowledge_version(subscription, version)
-        service = self._get_service(key)
+        topic = subscription.topic
+        service = self._get_service(topic.key)
         pending_at, subscription.pending_at = subscription.pending_at, None
         if (service.version if service else 0) != version:
-            if pending_at is None:
-                subscription.changed_at = self._changed_topics.get(subscription.topic)
-            else:
-                subscription.changed_at = pending_at
-            self._notices.queue_notice(subscriber, key, Notice.LIST)
+            subscription.changed_at = pending_at
+            # A waiting round will reach this subscription. Catching up now would bypass the topic's pause.
+            if topic not in self._rounds:
+                self._notices.queue_notice(subscription.subscriber, topic.key, Notice.LIST)
         elif service is None:
             self._on_removal_acknowledged(subscription)
 

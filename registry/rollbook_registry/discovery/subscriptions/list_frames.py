@@ -28,7 +28,21 @@ NO_VERSION: Final = -1
 """The version of a subscriber that has no list yet and therefore needs a full one."""
 QUEUED_VERSION: Final = -2
 """The ``sent_version`` of a subscription that is waiting in `LargeListQueue`."""
+NEEDS_STEPS: Final = b""
+"""What an encoding returns for a full list that would take too long to encode in one step."""
 _MAX_VERSION_DIGITS: Final = 18
+
+
+class FullListFrame(bytes):
+    """A frame for a subscriber that sees only part of a service, and receives all of that part each time.
+
+    Many changes are invisible to such a subscriber, such as the arrival of a pod that is not ready.
+
+    Attributes:
+        digest: Identifies what the subscriber sees, regardless of the service's version.
+    """
+
+    digest: int
 
 
 class ListEncoding(Protocol):
@@ -100,7 +114,7 @@ class ListFrames:
                 return self.encode_list(encoded, key, service, NO_VERSION, encoding)
             frame = self._make_frame(key, service, base_version, changes, encoded.changed_at)
             data = frames[base_version, encoding.subprotocol] = encoding.encode_frame(frame)
-        return data
+        return None if data is NEEDS_STEPS else data
 
     def encode_large_list(
         self,
@@ -113,7 +127,7 @@ class ListFrames:
         """Encode the full list in steps, and return it with the version at which encoding began."""
         version = service.version if service else 0
         frames = encoded.frames_for_version(version, initial_sync_complete=self.initial_sync_complete)
-        if (NO_VERSION, subprotocol) not in frames:
+        if frames.get((NO_VERSION, subprotocol), NEEDS_STEPS) is NEEDS_STEPS:
             frames[NO_VERSION, subprotocol] = yield from encode(self._make_snapshot(key, service))
         return version, frames[NO_VERSION, subprotocol]
 

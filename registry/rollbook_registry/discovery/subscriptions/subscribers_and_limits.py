@@ -46,6 +46,8 @@ class Subscriber:
 
     transport = "session"
     receives_deltas = True
+    push_seconds = 15e-6
+    """The approximate CPU time of a small push and its acknowledgment (see `push_rounds`)."""
     is_caller = True
     """Whether the client sends requests to the services that it subscribes to by name."""
 
@@ -149,13 +151,19 @@ def subscription_limit_error(subscriber: Subscriber, effect: str) -> Problem:
 
 
 class Topic(EncodedList):
-    """A service that has at least one subscription."""
+    """A service that has at least one subscription.
 
-    __slots__ = ("key", "subscriptions")
+    Attributes:
+        round_seconds: The estimated CPU time of the pushes since the latest round began (see `push_rounds`).
+        last_push_at: Time of the last of those pushes.
+    """
+
+    __slots__ = ("key", "last_push_at", "round_seconds", "subscriptions")
 
     def __init__(self, key: ServiceKey) -> None:
         super().__init__()
         self.key = key
+        self.round_seconds = self.last_push_at = 0.0
         self.subscriptions: dict[Subscription, None] = {}
 
 
@@ -165,6 +173,8 @@ class Subscription:
     Attributes:
         by_name: Whether the client subscribed explicitly, rather than only through a pattern.
         sent_version: The last version sent. A frame is in flight while this differs from ``acked_version``.
+        sent_digest: The digest of the last `FullListFrame` sent, or ``None`` if the client may have another
+            list.
         changed_at: Time of the change that is in flight or is next to be sent.
         pending_at: Time of the first change that is waiting behind the frame in flight.
     """
@@ -175,6 +185,7 @@ class Subscription:
         "changed_at",
         "ended",
         "pending_at",
+        "sent_digest",
         "sent_version",
         "subscriber",
         "topic",
@@ -187,5 +198,6 @@ class Subscription:
         self.ended = False
         self.sent_version = NO_VERSION
         self.acked_version = NO_VERSION
+        self.sent_digest: int | None = None
         self.changed_at: float | None = None
         self.pending_at: float | None = None

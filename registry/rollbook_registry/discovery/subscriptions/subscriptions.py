@@ -17,6 +17,7 @@ from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQ
 from rollbook_registry.discovery.subscriptions.list_frames import ListFrames
 from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
 from rollbook_registry.discovery.subscriptions.pattern_subscriptions import PatternSubscriptions
+from rollbook_registry.discovery.subscriptions.push_rounds import PushRounds
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReporter
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
     KnownList,
@@ -62,7 +63,8 @@ class Subscriptions:
     ``on_acknowledged`` receives the latency, in seconds, from a change to each acknowledgment.
     ``on_coalesced`` receives the number of subscribers for which a change was merged into a later one.
     ``on_pending`` is called once when frames become ready to send. ``SessionServer`` uses it to schedule
-    :meth:`send_pending` for the next event loop iteration.
+    :meth:`send_pending` for the next event loop iteration. It also provides ``call_later``, which times the
+    pauses between rounds of pushes.
     """
 
     def __init__(
@@ -80,6 +82,7 @@ class Subscriptions:
         self._get_service = get_service
         self._wall = wall
         self.on_pending: Callable[[], None] = lambda: None
+        self.call_later: Callable[[float, Callable[[], None]], object] = lambda _, callback: callback()
         self.udp_sources: list[UdpSource] = []
         self.initial_sync_complete = False
         """Mirrors the flag of `ListFrames`. It is not a property because every lookup reads it."""
@@ -91,10 +94,16 @@ class Subscriptions:
         self._barriers: VersionBarriers[object] = VersionBarriers()
         self._holds: set[BarrierHold] = set()
         self._pattern_work = PatternWork(self._request_flush)
+        rounds = PushRounds(
+            clock=clock,
+            call_later=lambda seconds, callback: self.call_later(seconds, callback),  # noqa: PLW0108  # replaced later
+            request_flush=self._request_flush,
+        )
         self._delivery = ListDelivery(
             self._frames,
             self._notices,
             self._barriers,
+            rounds,
             get_service=get_service,
             wall=wall,
             clock=clock,
@@ -125,6 +134,7 @@ class Subscriptions:
         self.format_revision = self._frames.format_revision
         self.resume_subscriber = self._notices.resume_subscriber
         self.acknowledge_revision = self._delivery.acknowledge_revision
+        self.note_lookup = self._delivery.note_lookup
         self.overdue_acknowledgements = self._delivery.overdue_acknowledgements
         self.unchanged_list_frame = self._delivery.unchanged_list_frame
         self._next_notice_frame = self._delivery.next_notice_frame

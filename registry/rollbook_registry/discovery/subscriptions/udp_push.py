@@ -1,7 +1,8 @@
 """Scheduling of UDP pushes for Nacos 1.x clients, which support no other push transport.
 
 This module performs no I/O. The socket asks it for datagrams that are due and reports acknowledgments back.
-While a push is unacknowledged, later changes are coalesced into the next one.
+While a push is unacknowledged, later changes are coalesced into the next one. A change that does not affect
+the list is not pushed to the clients that have acknowledged that list.
 
 Each datagram contains the full instance list and a token that increases with every new list. The client
 echoes the token in its acknowledgment. If it acknowledges an older token, the network may have reordered the
@@ -100,6 +101,7 @@ class PushFeed:
     subscriptions: dict[tuple[str, int], UdpSubscription] = field(default_factory=dict)
     is_current: bool = False
     token: int = 0
+    digest: int | None = None
     data: bytes | None = None  # None if the list does not fit in a datagram, or has been evicted
     is_oversized: bool = False
 
@@ -111,6 +113,7 @@ class UdpSubscription:
     Attributes:
         can_read: Checked before each push, because the client's credentials or roles may have been revoked.
         tokens: Tokens of the pushes that can still be acknowledged, oldest first.
+        acked_token: The token of the list that the client is known to have, or 0.
         changed_at: Time of the earliest change included in the current push.
         pending_at: Time of the earliest change waiting for the next push, or ``None`` if there is none.
     """
@@ -122,6 +125,7 @@ class UdpSubscription:
     can_read: ServiceFilter = any_service
     unanswered_pushes: int = 0
     tokens: dict[int, None] = field(default_factory=dict)
+    acked_token: int = 0
     changed_at: float = 0.0
     pending_at: float | None = None
 
@@ -131,6 +135,7 @@ class UdpSubscriptions:
 
     Args:
         encode: Builds the datagram for a service, a cluster filter, and a token.
+        digest_list: Identifies the current list for a service and a cluster filter, if it can.
         schedule_send: Called when the result of :meth:`take_due_datagrams` or :meth:`next_send_at` may have
             changed.
         on_oversized: Called with the service when its list outgrows a datagram.
@@ -143,6 +148,7 @@ class UdpSubscriptions:
         self,
         encode: Callable[[ServiceKey, str, int], bytes | None],
         *,
+        digest_list: Callable[[ServiceKey, str], int | None] = lambda *_: None,
         clock: Callable[[], float],
         schedule_send: Callable[[], None],
         meter: UdpPushMeter,
@@ -151,6 +157,7 @@ class UdpSubscriptions:
         first_token: int,
     ) -> None:
         self._encode = encode
+        self._digest_list = digest_list
         self._clock = clock
         self._schedule_send = schedule_send
         self._meter = meter
@@ -292,6 +299,7 @@ class UdpSubscriptions:
             return
         subscription.unanswered_pushes = 0
         newest = next(reversed(subscription.tokens))
+        subscription.acked_token = token
         if token != newest:
             # Resend only once per stale token, because the acknowledgment may be spoofed.
             self._meter.count_push_outcome(UdpPushOutcome.STALE)
@@ -334,6 +342,8 @@ class UdpSubscriptions:
             if not feed.is_current or (feed.data is None and not feed.is_oversized):
                 self._encode_feed(feed)
             subscription.pending_at = None
+            if subscription.acked_token == feed.token:
+                continue
             if feed.data is None:
                 self._meter.count_push_outcome(UdpPushOutcome.TOO_LARGE)
                 continue
@@ -377,8 +387,10 @@ class UdpSubscriptions:
         if self._cached_bytes > MAX_CACHED_BYTES:
             self._evict_datagrams()
         if not feed.is_current:  # an evicted list keeps its token, so that acknowledgments remain valid
-            self._last_token += 1
-            feed.token = self._last_token
+            digest = self._digest_list(feed.service, feed.clusters)
+            if digest is None or digest != feed.digest:
+                self._last_token += 1
+                feed.token, feed.digest = self._last_token, digest
         data = self._encode(feed.service, feed.clusters, feed.token)
         fits = data is not None and len(data) <= MAX_DATAGRAM_BYTES
         feed.is_current, feed.data = True, data if fits else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import struct
 
 import pytest
@@ -14,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rollbook_common.grpc import framing, http2
+from rollbook_common.grpc.compression import compress_message
 from rollbook_common.grpc.framing import (
     CallCancelled,
     CallStarted,
@@ -24,6 +26,7 @@ from rollbook_common.grpc.framing import (
     RequestEnded,
 )
 from rollbook_common.grpc.status import GrpcStatus
+from rollbook_common.program.pausable_computations import finish_steps
 
 HEADERS = [
     (":method", "POST"),
@@ -82,6 +85,31 @@ class Pair:
     def trailers(self):
         (event,) = self.found(TrailersReceived) or self.found(ResponseReceived)
         return dict(event.headers)
+
+
+@pytest.mark.parametrize(
+    ("offer", "is_compressed"),
+    [
+        ("gzip", True),
+        ("identity, deflate, gzip", True),
+        ("identity", False),
+        ("x-gzip", False),
+        (None, False),
+    ],
+)
+@pytest.mark.parametrize("send", ["send_response", "send_message"])
+def test_a_compressed_message_is_decompressed_unless_the_call_accepts_gzip(offer, is_compressed, send):
+    pair, message = Pair(), b"answer" * 20_000
+    call, _ = pair.call(
+        prefixed(b"question"), headers=HEADERS + [("grpc-accept-encoding", offer)] * bool(offer)
+    )
+    compressed = finish_steps(compress_message(message))
+    assert gzip.decompress(compressed) == message
+    getattr(call, send)(compressed)
+    pair.exchange()
+    assert pair.body == (prefixed(compressed, 1) if is_compressed else prefixed(message))
+    headers = dict(pair.found(ResponseReceived)[0].headers)
+    assert headers.get("grpc-encoding") == ("gzip" if is_compressed else None)
 
 
 def test_unary_call():

@@ -32,6 +32,9 @@ class JsonCodec:
         self._registry = registry
         self.made: list[bytes] = []
 
+    def digest_udp_list(self, service, clusters):
+        return None
+
     def encode_udp_push(self, service, clusters, token):
         found = self._registry.catalog.get_service(service)
         hosts = [

@@ -16,7 +16,7 @@ import msgspec
 
 from rollbook.filters import NO_FILTER, InstanceFilter, estimate_filter_size
 from rollbook.model import ServiceList, is_protected
-from rollbook_common.program.pacing import paced
+from rollbook_common.program.pacing import paced, run_paced
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, split_into_steps
 from rollbook_registry.naming.model.events import ServiceRemoved
 from rollbook_registry.naming.model.metadata_size import metadata_size
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.naming.model.services import Service
 
@@ -50,6 +51,7 @@ class _CachedLists(msgspec.Struct, gc=False):
     version: int
     is_synced: bool
     by_query: dict[object, bytes]
+    variants: dict[tuple[object, object], bytes | None] = {}
     size: int = 0
 
 
@@ -167,10 +169,36 @@ class EncodedListCache(Generic[Query]):
                 self._cache_list(service.key, cached, query, data)
         return data
 
+    async def load_variant(
+        self, key: ServiceKey, query: Query, data: bytes, name: object, make: Callable[[], Steps[bytes]]
+    ) -> bytes | None:
+        """Return another form of the list ``data``, such as a compressed response, and cache it too.
+
+        The result is ``None`` if the list is not cached, or if another caller is still making the variant.
+        The work is therefore done at most once for each list, however many callers there are.
+        """
+        cached = self._cached.get(key)
+        if cached is None or cached.by_query.get(query) is not data:
+            return None
+        if (query, name) in cached.variants:
+            return cached.variants[query, name]
+        cached.variants[query, name] = None
+        try:
+            variant = await run_paced(make())
+        finally:
+            del cached.variants[query, name]
+        if self._cached.get(key) is cached:
+            cached.variants[query, name] = variant
+            self._add_size(cached, query, variant)
+        return variant
+
     def _cache_list(self, key: ServiceKey, cached: _CachedLists, query: Query, data: bytes) -> None:
         cached.by_query[query] = data
         self._cached[key] = cached
         self._cached.move_to_end(key)
+        self._add_size(cached, query, data)
+
+    def _add_size(self, cached: _CachedLists, query: Query, data: bytes) -> None:
         size = len(data) + ENTRY_OVERHEAD_BYTES + self._measure_query(query)
         cached.size += size
         self.cached_bytes += size

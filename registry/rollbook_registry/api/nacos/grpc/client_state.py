@@ -5,9 +5,6 @@ This module performs no I/O. The server delivers the client's messages and provi
 A client receives a lease when it first registers an instance. If the client closes the connection, its
 instances are removed immediately. If the connection ends in any other way, they remain until they expire or
 the client registers them again over a new connection.
-
-Every push contains the full instance list. The client echoes the push's ``requestId``, which identifies the
-version of the list that it acknowledges.
 """
 
 from __future__ import annotations
@@ -16,24 +13,21 @@ import asyncio
 import secrets
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-import msgspec
 import structlog
 
-from rollbook import protocol
 from rollbook.errors import Problem, over_limit
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, NO_SUPPORT
 from rollbook_common.nacos.messages import (
     BRIDGE_USER_AGENT,
     JAVA_USER_AGENT,
-    NotifySubscriber,
-    encode_message,
 )
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_pushes import GrpcConfigListener
+from rollbook_registry.api.nacos.grpc.list_pushes import GrpcPushEncoder, PushId
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import check_cluster_filter
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
@@ -52,6 +46,7 @@ from rollbook_registry.naming.model.shared_networks import Machine, identify_mac
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from rollbook import protocol
     from rollbook.model import Entry
     from rollbook.patterns import Pattern
     from rollbook_common.program.pausable_computations import Steps
@@ -59,7 +54,6 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher
     from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher
     from rollbook_registry.api.nacos.relayed_pods import RelayedPod
-    from rollbook_registry.api.nacos.service_info import ServiceInfoCache
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.model.service_filter import ServiceFilter
@@ -72,12 +66,13 @@ MIN_RENEWAL_INTERVAL = 1.0
 MAX_CLUSTER_FILTERS = 32
 """Maximum number of distinct cluster filters per connection. Each filter needs its own encoded lists."""
 
-_PUSH_ID_PARTS = 5
-
 
 class ClientStream(Protocol):
     @property
     def is_writing(self) -> bool: ...
+
+    @property
+    def accepts_gzip(self) -> bool: ...
 
     def send_payload(self, data: bytes) -> None: ...
 
@@ -118,72 +113,12 @@ class GrpcPeer(NamedTuple):
         return ServiceInfoQuery(NacosTransport.GRPC, clusters, healthy_only, self.is_bridge, is_spring)
 
 
-class PushId(NamedTuple):
-    """The ``requestId`` of a push. The client echoes it, so it identifies the list being acknowledged."""
-
-    revision: str
-    key: ServiceKey
-    clusters: str  # must come last because it can contain slashes
-
-    def __str__(self) -> str:
-        return "/".join((self.revision, *self.key, self.clusters))
-
-    @classmethod
-    def parse_push_id(cls, text: str) -> PushId | None:
-        parts = text.split("/", _PUSH_ID_PARTS - 1)
-        if len(parts) != _PUSH_ID_PARTS:
-            return None
-        revision, namespace, group, name, clusters = parts
-        return cls(revision, ServiceKey(namespace, group, name), clusters)
-
-
-class GrpcPushEncoder:
-    """Encodes pushes for subscribers that share a cluster filter. Every push contains the full list."""
-
-    def __init__(self, service_info_cache: ServiceInfoCache, query: ServiceInfoQuery) -> None:
-        kind = "bridge" if query.is_for_bridge else "spring" if query.is_for_spring else "grpc"
-        self.subprotocol = f"nacos.{kind}/{query.clusters}"
-        self._service_info_cache = service_info_cache
-        self._query = query
-
-    @property
-    def encode_frame(self) -> Callable[[protocol.RegistryFrame], bytes]:
-        return self._encode_push
-
-    def _encode_push(self, frame: protocol.RegistryFrame) -> bytes:
-        if not isinstance(frame, protocol.Snapshot):
-            # Other frame types belong to pattern subscriptions, which Nacos clients cannot create.
-            raise TypeError(f"{type(frame).__name__} does not contain an instance list")
-        key = ServiceKey(frame.namespace, frame.group, frame.service)
-        return self._wrap_list(
-            key, frame.revision, self._service_info_cache.get_encoded_list(key, self._query)
-        )
-
-    def encode_large_push(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
-        key = ServiceKey(snapshot.namespace, snapshot.group, snapshot.service)
-        data = self._service_info_cache.find_encoded_list(key, self._query)
-        joined = bytearray()
-        for part in () if data else self._service_info_cache.encode_large_list(key, self._query):
-            joined += part
-            yield
-        push = self._wrap_list(key, snapshot.revision, data or joined)
-        yield
-        return push
-
-    def encode_private_push(self, key: ServiceKey, revision: str, machine: Machine) -> bytes | None:
-        data = self._service_info_cache.encode_private_list(key, self._query, machine)
-        return data and self._wrap_list(key, revision, data)
-
-    def _wrap_list(self, key: ServiceKey, revision: str, data: bytes | bytearray) -> bytes:
-        request_id = str(PushId(revision, key, self._query.clusters))
-        return encode_message(NotifySubscriber(request_id=request_id, service_info=msgspec.Raw(data)))
-
-
 class GrpcSubscriber(Subscriber):
     """The subscriptions of one connection that share a cluster filter."""
 
     transport = "grpc"
     receives_deltas = False
+    push_seconds = 75e-6  # through the relay and TLS
     encoding: GrpcPushEncoder
 
     __slots__ = ("_connection", "clusters")
@@ -627,13 +562,21 @@ class NacosConnection:
                     f"cannot subscribe to {key}: a connection can have at most {MAX_CLUSTER_FILTERS} "
                     "cluster filters",
                 )
-            encoding = GrpcPushEncoder(self._context.service_info_cache, self.peer.make_query(clusters))
+            encoding = GrpcPushEncoder(
+                self._context.service_info_cache,
+                self.peer.make_query(clusters),
+                accepts_gzip=self.stream.accepts_gzip,
+            )
             subscriber = GrpcSubscriber(self, encoding, clusters, max_subscriptions=limit)
             self._subscribers[clusters] = subscriber
         subscriber.can_read = can_read
         # As in Nacos, push the list even though the response also contains it. After reconnecting, the Java
         # client ignores the response and waits for a push.
         self._context.registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
+
+    def note_lookup(self, key: ServiceKey, clusters: str) -> None:
+        if (subscriber := self._subscribers.get(clusters)) is not None:
+            self._context.registry.subscriptions.note_lookup(subscriber, key)
 
     def unsubscribe_from_service(self, key: ServiceKey, clusters: str) -> None:
         """Unsubscribe from a service. As in Nacos, an unknown cluster filter matches all filters."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook.errors import Problem, bad_value
+from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import paced, run_paced, select_paced
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.service_info import ServiceInfoQuery
     from rollbook_registry.auth.core.identity import ClientIdentity
 
-    RequestHandler = Callable[..., Awaitable[messages.NacosResponse]]
+    RequestHandler = Callable[..., Awaitable[messages.NacosResponse | bytes]]
 
 REGISTER: Final = "registerInstance"
 DEREGISTER: Final = "deregisterInstance"
@@ -163,20 +164,43 @@ class NamingRequestHandlers:
 
     async def handle_service_query(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ServiceQueryRequest
-    ) -> messages.NacosResponse:
+    ) -> messages.NacosResponse | bytes:
         healthy_only = bool(request.healthy_only or request.health_only)
         query = connection.peer.make_query(request.cluster or "", healthy_only=healthy_only)
         key = _read_service(request)
         self._access.check_access(identity, key, READ)
-        return messages.QueryServiceResponse(service_info=await self._encode_list(connection, key, query))
+        connection.note_lookup(key, query.clusters)
+        return await self._respond_with_list(connection, request, key, query)
+
+    async def _respond_with_list(
+        self,
+        connection: NacosConnection,
+        request: messages.NamingRequest,
+        key: ServiceKey,
+        query: ServiceInfoQuery,
+    ) -> messages.NacosResponse | bytes:
+        """Respond to a lookup or a subscription, with a compressed message if other clients can share it."""
+        data = await self._encode_list(connection, key, query)
+        response: messages.NacosResponse
+        if isinstance(request, messages.SubscribeRequest):
+            response = messages.SubscribeServiceResponse(message="success", service_info=msgspec.Raw(data))
+        else:
+            response = messages.QueryServiceResponse(service_info=msgspec.Raw(data))
+        # A response that echoes a request ID cannot be shared. The Java and Python clients send no ID.
+        if request.request_id or len(data) < MIN_COMPRESSED_BYTES or not connection.stream.accepts_gzip:
+            return response
+        compressed = await self._context.service_info_cache.load_variant(
+            key, query, data, type(response), lambda: compress_message(messages.encode_message(response))
+        )
+        return compressed or response
 
     async def _encode_list(
         self, connection: NacosConnection, key: ServiceKey, query: ServiceInfoQuery
-    ) -> msgspec.Raw:
+    ) -> bytes:
         lists = self._context.service_info_cache
         has_private = key in self._context.registry.catalog.services.with_private
         if has_private and (private := lists.encode_private_list(key, query, connection.machine)):
-            return msgspec.Raw(private)
+            return private
         data = lists.find_encoded_list(key, query)
         if data is None:
             # Encode one large list at a time, so that a client's concurrent queries do not each hold a copy.
@@ -185,7 +209,7 @@ class NamingRequestHandlers:
                 data = await lists.load_large_list(key, query) or b"".join(
                     [part async for part in paced(lists.encode_large_list(key, query))]
                 )
-        return msgspec.Raw(data)
+        return data
 
     async def handle_service_list(
         self, _: NacosConnection, identity: ClientIdentity, request: messages.ServiceListRequest
@@ -201,19 +225,19 @@ class NamingRequestHandlers:
 
     async def handle_subscribe_request(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.SubscribeRequest
-    ) -> messages.NacosResponse:
+    ) -> messages.NacosResponse | bytes:
         key, clusters = _read_service(request), request.clusters or ""
         if not request.subscribe:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
         query = connection.peer.make_query(clusters)
-        data = await self._encode_list(connection, key, query)
+        response = await self._respond_with_list(connection, request, key, query)
         # Subscribe after encoding. Otherwise, a push could overtake the response, and the client would
         # replace the pushed list with the older one.
         if request.subscribe and not connection.is_closed:
             self._access.check_access(identity, key, READ)
             connection.subscribe_to_service(key, clusters, self._access.make_live_filter(identity))
-        return messages.SubscribeServiceResponse(message="success", service_info=data)
+        return response
 
     def _read_allowed_service(
         self, identity: ClientIdentity, request: messages.NamingRequest, *, needs_role: bool = True

@@ -10,7 +10,6 @@ from __future__ import annotations
 from itertools import product
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 import structlog
 
 from rollbook.errors import Problem
@@ -89,7 +88,8 @@ class RequestDispatcher:
 
     async def dispatch_request(
         self, request: Payload, stream: NacosStream, connection: NacosConnection
-    ) -> messages.NacosResponse:
+    ) -> messages.NacosResponse | bytes:
+        """Return the response. It is already encoded if the handler shares it between clients."""
         found = self.handlers.get(request.type)
         if found is None:
             return self._reject_unknown_request(request.type, connection.peer)
@@ -139,8 +139,7 @@ class RequestDispatcher:
             )
         audit_grpc_request(request.type, body, tracked, identity=identity, address=ip)
         self._request_counter.counts[request.type, "ok"] += 1
-        response.request_id = request_id or msgspec.UNSET
-        return response
+        return _echo_request_id(response, request_id) if request_id else response
 
     def _reject_unknown_request(self, request_type: str, peer: GrpcPeer) -> messages.ErrorResponse:
         if request_type.startswith("Lock") or "Mcp" in request_type:
@@ -183,3 +182,12 @@ class RequestDispatcher:
             stream.connection.restrict_services(
                 lambda key: any(self._access.can_access(user, key, WRITE) for user in users)
             )
+
+
+def _echo_request_id(
+    response: messages.NacosResponse | bytes, request_id: str
+) -> messages.NacosResponse | bytes:
+    # A handler shares an encoded response only between requests that have no ID.
+    if not isinstance(response, bytes):
+        response.request_id = request_id
+    return response

@@ -103,6 +103,10 @@ class NacosStream:
     def is_writing(self) -> bool:
         return self._call.is_blocked
 
+    @property
+    def accepts_gzip(self) -> bool:
+        return self._call.accepts_gzip
+
     async def wait_until_writable(self) -> None:
         await self.transport.wait_until_writable()
 

@@ -98,9 +98,8 @@ class UnaryCalls:
         if request.type == _HEALTH_CHECK:
             return self._handle_health_check(stream, stream.connection)
         self._streams.record_activity(stream.connection)
-        return messages.encode_message(
-            await self._dispatcher.dispatch_request(request, stream, stream.connection)
-        )
+        response = await self._dispatcher.dispatch_request(request, stream, stream.connection)
+        return response if isinstance(response, bytes) else messages.encode_message(response)
 
     def _encode_error(self, problem_code: str, code: ErrorCode, text: str) -> bytes:
         return messages.encode_message(self._rejections.reject_request(problem_code, code, text))

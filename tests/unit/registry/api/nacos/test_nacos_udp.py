@@ -8,7 +8,7 @@ import json
 
 import pytest
 from tests.support.nacos.http_client import JAVA, Nacos
-from tests.support.registry.catalog import ORDERS
+from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.timeouts import until
 
 from rollbook_registry.api.nacos.udp import MAX_ACK_BYTES, NacosUdpCodec, supports_udp_push
@@ -266,3 +266,16 @@ async def test_decode_udp_ack(registry):
         (b'{"type":"push-ack","lastRefTime":1,"data":"%b"}' % (b"x" * MAX_ACK_BYTES), None),
     ]:
         assert NacosUdpCodec(registry.server.nacos_context).decode_udp_ack(data) == token
+
+
+async def test_a_change_that_the_list_omits_is_not_pushed(start, listen):
+    registry, client = await start(udp_retry=60.0), await listen()
+    await subscribe(registry, client)
+    session = await registry.open_raw_session()
+    await session.attach()
+    await session.register(an_entry(1))
+    await until(lambda: count_pushes(registry, "acknowledged") == 1)
+    await session.register(an_entry(2, alive=False))
+    await session.register(an_entry(3))
+    await until(lambda: client.ports == {1, 3})
+    assert len(client.pushes) == 2

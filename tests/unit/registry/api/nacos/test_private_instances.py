@@ -98,8 +98,9 @@ async def test_only_the_same_machine_receives_a_private_instance(registry, join,
     for caller in callers:
         await caller.subscribe()
     await provider.register(2, ip=WIFI)
-    pushes = [await caller.pushed() for caller in callers]
-    assert list(map(ports, pushes)) == [await query(c) for c in callers] == [[2], [1], [2], [1], [1], [1]]
+    pushes = [await caller.pushed() for caller in (callers[0], callers[2])]
+    assert list(map(ports, pushes)) == [[2], [2]]
+    assert [await query(caller) for caller in callers] == [[2], [1], [2], [1], [1], [1]]
     assert [await look_up(registry, ip) for ip in (VPN, OTHER, "")] == [[2], [1], [1]]
     assert WIFI not in await registry.text("/services/orders") + await registry.text(
         "/services/orders/events"
@@ -110,6 +111,9 @@ async def test_only_the_same_machine_receives_a_private_instance(registry, join,
     assert restored["lastRefTime"] > pushes[0]["lastRefTime"]
     assert not registry.catalog.groups.private_endpoints
     assert not registry.catalog.services.private_addresses
+    # The other callers have received no push so far, because their lists have not changed.
+    await (await join(registry, "10.0.0.3")).register(3, ip="10.0.0.3")
+    assert [ports(await caller.pushed()) for caller in (callers[1], *callers[3:])] == [[1, 3]] * 4
 
 
 @pytest.mark.parametrize(

@@ -476,7 +476,7 @@ def test_removing_a_pattern_subscriber_frees_all_its_state(harness):
     assert (
         subscriptions._patterns._patterns
         == subscriptions._topics
-        == subscriptions._delivery._changed_topics
+        == subscriptions._delivery._rounds._queued
         == subscriptions._notices._notices
         == {}
     )

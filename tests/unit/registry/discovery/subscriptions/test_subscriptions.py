@@ -323,7 +323,7 @@ def test_removing_subscriptions_frees_all_their_state(harness, reader):
     assert harness.subscriptions.subscription_count == 0
     assert (
         harness.subscriptions._topics
-        == harness.subscriptions._delivery._changed_topics
+        == harness.subscriptions._delivery._rounds._queued
         == harness.subscriptions._notices._notices
         == harness.subscriptions._notices._ready_subscribers
         == {}

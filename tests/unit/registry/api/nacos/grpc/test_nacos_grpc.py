@@ -16,7 +16,7 @@ from tests.support.registry.tables import for_each
 from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook.model.identifiers import ServiceKey
-from rollbook_registry.api.nacos.grpc.client_state import PushId
+from rollbook_registry.api.nacos.grpc.list_pushes import PushId
 
 pytestmark = pytest.mark.slow
 

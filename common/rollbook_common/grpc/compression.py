@@ -1,0 +1,40 @@
+"""Compression of gRPC messages with gzip.
+
+The sender compresses a message before it reaches the framing, so that many calls can share the result. Only
+messages that are sent to many clients are worth compressing.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import TYPE_CHECKING, Final
+
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP
+
+if TYPE_CHECKING:
+    from rollbook_common.program.pausable_computations import Steps
+
+MIN_COMPRESSED_BYTES: Final = 2048
+"""A smaller message needs only one or two packets, so compressing it would save little."""
+
+_LEVEL: Final = 3
+_GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
+
+
+class CompressedMessage(bytes):
+    """A message in the gzip format. The framing decompresses it for a call that does not accept gzip."""
+
+    __slots__ = ()
+
+    def decompress(self) -> bytes:
+        return zlib.decompress(self, _GZIP_FORMAT)
+
+
+def compress_message(message: bytes) -> Steps[CompressedMessage]:
+    compressor, view = zlib.compressobj(_LEVEL, wbits=_GZIP_FORMAT), memoryview(message)
+    parts = []
+    for start in range(0, len(message), BYTES_PER_STEP):
+        parts.append(compressor.compress(view[start : start + BYTES_PER_STEP]))
+        yield
+    parts.append(compressor.flush())
+    return CompressedMessage(b"".join(parts))

@@ -1,0 +1,112 @@
+"""Encoding of the instance lists that are pushed to Nacos gRPC clients.
+
+Every push contains the full list. The client echoes the push's ``requestId``, which identifies the version of
+the list that it acknowledges. Nothing in a push is specific to one client, so it is encoded and compressed
+once for all subscribers with the same query.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from rollbook import protocol
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, CompressedMessage, compress_message
+from rollbook_common.nacos.messages import NotifySubscriber, encode_message
+from rollbook_common.program.pausable_computations import finish_steps
+from rollbook_registry.api.nacos.service_info import digest_encoded_list
+from rollbook_registry.discovery.subscriptions.list_frames import NEEDS_STEPS, FullListFrame
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook_common.program.pausable_computations import Steps
+    from rollbook_registry.api.nacos.service_info import ServiceInfoCache, ServiceInfoQuery
+    from rollbook_registry.naming.model.shared_networks import Machine
+
+MAX_COMPRESSED_AT_ONCE: Final = 256 * 1024
+"""A longer list is compressed in steps. A list of this size takes between 1 and 10 ms."""
+
+_PUSH_ID_PARTS: Final = 5
+
+
+class PushId(NamedTuple):
+    """The ``requestId`` of a push. The client echoes it, so it identifies the list being acknowledged."""
+
+    revision: str
+    key: ServiceKey
+    clusters: str  # must come last because it can contain slashes
+
+    def __str__(self) -> str:
+        return "/".join((self.revision, *self.key, self.clusters))
+
+    @classmethod
+    def parse_push_id(cls, text: str) -> PushId | None:
+        parts = text.split("/", _PUSH_ID_PARTS - 1)
+        if len(parts) != _PUSH_ID_PARTS:
+            return None
+        revision, namespace, group, name, clusters = parts
+        return cls(revision, ServiceKey(namespace, group, name), clusters)
+
+
+class _CompressedPush(FullListFrame, CompressedMessage):
+    pass
+
+
+class GrpcPushEncoder:
+    """Encodes pushes for subscribers that share a query, and agree on whether they accept gzip."""
+
+    def __init__(
+        self, service_info_cache: ServiceInfoCache, query: ServiceInfoQuery, *, accepts_gzip: bool
+    ) -> None:
+        kind = "bridge" if query.is_for_bridge else "spring" if query.is_for_spring else "grpc"
+        self.subprotocol = f"nacos.{kind}{'+gzip' if accepts_gzip else ''}/{query.clusters}"
+        self._service_info_cache = service_info_cache
+        self._query = query
+        self._accepts_gzip = accepts_gzip
+
+    @property
+    def encode_frame(self) -> Callable[[protocol.RegistryFrame], bytes]:
+        return self._encode_push
+
+    def _encode_push(self, frame: protocol.RegistryFrame) -> bytes:
+        if not isinstance(frame, protocol.Snapshot):
+            # Other frame types belong to pattern subscriptions, which Nacos clients cannot create.
+            raise TypeError(f"{type(frame).__name__} does not contain an instance list")
+        key = ServiceKey(frame.namespace, frame.group, frame.service)
+        data = self._service_info_cache.get_encoded_list(key, self._query)
+        if self._accepts_gzip and len(data) > MAX_COMPRESSED_AT_ONCE:
+            return NEEDS_STEPS
+        return finish_steps(self._wrap_list(key, frame.revision, data, compress=self._accepts_gzip))
+
+    def encode_large_push(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
+        key = ServiceKey(snapshot.namespace, snapshot.group, snapshot.service)
+        data = self._service_info_cache.find_encoded_list(key, self._query)
+        joined = bytearray()
+        for part in () if data else self._service_info_cache.encode_large_list(key, self._query):
+            joined += part
+            yield
+        return (
+            yield from self._wrap_list(key, snapshot.revision, data or joined, compress=self._accepts_gzip)
+        )
+
+    def encode_private_push(self, key: ServiceKey, revision: str, machine: Machine) -> bytes | None:
+        data = self._service_info_cache.encode_private_list(key, self._query, machine)
+        return data and finish_steps(self._wrap_list(key, revision, data, compress=False))
+
+    def _wrap_list(
+        self, key: ServiceKey, revision: str, data: bytes | bytearray, *, compress: bool
+    ) -> Steps[bytes]:
+        request_id = str(PushId(revision, key, self._query.clusters))
+        message = encode_message(NotifySubscriber(request_id=request_id, service_info=msgspec.Raw(data)))
+        yield
+        push: FullListFrame
+        if compress and len(data) >= MIN_COMPRESSED_BYTES:
+            push = _CompressedPush((yield from compress_message(message)))
+        else:
+            push = FullListFrame(message)
+        push.digest = digest_encoded_list(data)
+        yield
+        return push
