@@ -110,5 +110,7 @@ class RelayTransport(asyncio.Transport):
         error = None if self._is_closing else RelayLostError("the connection to the pod's sidecar was lost")
         self._is_closing = True
         self._on_closed()
+        # The callbacks belong to the owner of this transport, so keeping them would form a reference cycle.
+        del self._on_closed, self._on_credentials
         # Defer the callback, as asyncio transports do, because the protocol may be in a call to `close`.
         self._loop.call_soon(self._protocol.connection_lost, error)

@@ -199,6 +199,8 @@ class _RelayedConnection:
         self._server.revocations.cancel(self._watch)
         if self._renewal is not None:
             self._renewal.cancel()
+        # The watch's callback and the traceback of a canceled task both refer back to this object.
+        self._watch = self._renewal = None
         # Record the connection again, because the first attempt had no effect if the operator had not yet
         # reported the pod.
         self.pod.pods.note_connection(self.pod.uid)

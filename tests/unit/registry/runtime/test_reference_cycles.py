@@ -1,4 +1,7 @@
-"""Commands and clients leave no reference cycles, so garbage collection can be rare."""
+"""Commands and requests leave no reference cycles, so garbage collection can be rare.
+
+These tests report only Rollbook's own objects, because their clients create cycles in the same process.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ from tests.support.timeouts import until
 
 from rollbook import protocol
 from rollbook.errors import Problem
+from rollbook_common.net import nacos_relay
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
@@ -25,15 +29,15 @@ CANCEL = bytes((0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 8))  # RST_STREAM of the fir
 
 
 def describe_registry_garbage(found):
-    """Describe the registry objects, registry frames, generators, and coroutines in ``found``."""
+    """Describe Rollbook's objects and frames, and all generators and coroutines in ``found``."""
     kinds = set()
     for thing in found:
         module = type(thing).__module__
-        if module.startswith("rollbook_registry"):
+        if module.startswith("rollbook"):
             kinds.add(f"{module}.{type(thing).__qualname__}")
         elif hasattr(thing, "gi_frame") or hasattr(thing, "cr_frame"):
             kinds.add(f"suspended {thing.__qualname__}")
-        elif hasattr(thing, "f_code") and "rollbook_registry" in thing.f_code.co_filename:
+        elif hasattr(thing, "f_code") and thing.f_globals.get("__name__", "").startswith("rollbook"):
             kinds.add(f"frame of {thing.f_code.co_qualname}")
     return kinds
 
@@ -180,6 +184,17 @@ async def test_grpc_connections_leave_no_cycles(registry, find_cycles):
         await until(lambda: not registry.server.connection_monitor.limiter.counts[HttpPortKind.GRPC])
 
     assert await find_cycles(connections) == set()
+
+
+async def test_relayed_connections_leave_no_cycles(registry, find_cycles):
+    async def relay(_):
+        url = f"http://{registry.address}{nacos_relay.RELAY_PATH}"
+        async with registry._http.ws_connect(url, protocols=[nacos_relay.HTTP_SUBPROTOCOL]) as socket:
+            await socket.send_bytes(b"GET /nacos/v1/ns/service/list HTTP/1.1\r\nHost: x\r\n\r\n")
+            assert (await socket.receive_bytes()).startswith(b"HTTP/1.1")
+        await until(lambda: not len(registry.server.connection_monitor.limiter))
+
+    assert await find_cycles(relay) == set()
 
 
 async def test_expiry_leaves_no_cycles(start):
