@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Awaitable, Callable, Iterable
 
+    from aiohttp import ClientWebSocketResponse
+
 SERVER_HEADER: Final = SERVER_SOFTWARE
 """The value of the ``Server`` header in aiohttp's responses."""
 
@@ -53,6 +55,28 @@ _RESPONSE_BUFFER_BYTES: Final = 64 * 1024
 """Response bytes to buffer for a slow reader before applying backpressure to the server."""
 
 _MAX_RESPONSE_HEADERS: Final = 256
+
+
+# --- reference cycles ------------------------------------------------------------------------------------
+
+
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Remove the tracebacks from an exception that has been handled, and from its causes.
+
+    aiohttp stores exceptions in objects that their tracebacks refer to, which forms reference cycles.
+    """
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        error.__traceback__ = None
+        error = error.__cause__ or error.__context__
+
+
+def release_websocket(socket: ClientWebSocketResponse | web.WebSocketResponse) -> None:
+    """Break the reference cycles that errors have left in a WebSocket that is no longer in use."""
+    drop_tracebacks(socket.exception())
+    if (reader := socket._reader) is not None:  # noqa: SLF001
+        drop_tracebacks(reader.exception())
 
 
 # --- server connections ----------------------------------------------------------------------------------
@@ -171,11 +195,19 @@ class AiohttpConnection(web.RequestHandler):
                 self.latest_request_target = message.path
                 self.expects_request_line = True
             else:
+                # Drop the traceback, because its frames refer to the received data and to this connection.
+                message.exc.__traceback__ = None
                 self.handle_parser_error(_describe_parser_error(message.message))
         if self._upgraded:
             self.expects_request_line = False
 
     def connection_lost(self, exc: BaseException | None) -> None:
+        # A body that has failed stores its exception, whose traceback leads back to the body once a handler
+        # has tried to read it. Break that reference cycle after the last handler has finished.
+        request, task = self._current_request, self._task_handler
+        body = self.latest_request_body if request is None else request.content
+        if task is not None:
+            task.add_done_callback(lambda _: drop_tracebacks(body.exception()))
         super().connection_lost(exc)
         # Break the reference cycle between the body and this connection.
         self.latest_request_body = EMPTY_PAYLOAD

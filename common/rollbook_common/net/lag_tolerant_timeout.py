@@ -38,23 +38,21 @@ async def lag_tolerant_timeout(
     lagged = False
     timer: asyncio.TimerHandle
 
-    def start_timer(pause: float) -> None:
-        nonlocal timer
-        timer = loop.call_later(pause, on_timer, clock() + pause)
-
-    def on_timer(due: float) -> None:
-        nonlocal extensions, lagged
+    # The function receives itself as an argument, because referring to its own name would be a cycle.
+    def on_timer(itself: Callable[..., None], due: float) -> None:
+        nonlocal extensions, lagged, timer
         late = clock() - due
         lagged = late > TIMER_TOLERANCE
         if lagged and extensions < MAX_EXTENSIONS:
             extensions += 1
-            start_timer(min(late, seconds))
+            pause = min(late, seconds)
+            timer = loop.call_later(pause, itself, itself, clock() + pause)
         else:
             limit.reschedule(loop.time())
 
     try:
         async with asyncio.timeout(None) as limit:
-            start_timer(seconds)
+            timer = loop.call_later(seconds, on_timer, on_timer, clock() + seconds)
             try:
                 yield
             finally:

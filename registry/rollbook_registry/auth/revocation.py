@@ -127,17 +127,20 @@ class Revocations:
     async def run_checks(self) -> None:
         while True:
             await wait_for_event(self._records_changed, CHECK_INTERVAL)
-            due = self._timers.pop_due_keys(time.monotonic())
-            if self._records_changed.is_set():
-                self._records_changed.clear()
-                due = list(self._watches)
-            async for watch in paced(due):
-                try:
-                    if watch in self._watches:
-                        self._check(watch)
-                except Exception:
-                    # An error on one connection must not prevent the others from being checked.
-                    log.exception("revocation_failed", who=watch.identity.name)
+            await self._check_due_watches()
+
+    async def _check_due_watches(self) -> None:
+        due = self._timers.pop_due_keys(time.monotonic())
+        if self._records_changed.is_set():
+            self._records_changed.clear()
+            due = list(self._watches)
+        async for watch in paced(due):
+            try:
+                if watch in self._watches:
+                    self._check(watch)
+            except Exception:
+                # An error on one connection must not prevent the others from being checked.
+                log.exception("revocation_failed", who=watch.identity.name)
 
     def _check(self, watch: CredentialWatch) -> None:
         reason = self.find_access_end(watch.identity)

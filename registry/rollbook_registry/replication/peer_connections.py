@@ -23,6 +23,7 @@ from aiohttp import WSMsgType, web
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
+from rollbook_common.net.aiohttp_internals import drop_tracebacks, release_websocket
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_common.program.pacing import Pacer
 from rollbook_registry.replication.core import peer_handshake
@@ -336,10 +337,11 @@ class PeerConnections:
             log.warning("peer_not_reached", peer=ordinal, host=address.host, port=address.port, reason=reason)
 
     async def _run_outgoing_connection(self, ordinal: int, address: PeerAddress) -> None:
-        async with aiohttp.ClientSession(trust_env=False) as http:
+        async with contextlib.AsyncExitStack() as cleanup, aiohttp.ClientSession(trust_env=False) as http:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT) as limit:
                 addresses = await self._resolve_peer(ordinal, address)
                 ws = await self._connect_to_peer(http, addresses, address.port)
+                cleanup.callback(release_websocket, ws)
                 connection = await self._authenticate_to_peer(ws, ordinal)
                 limit.reschedule(None)
             await self._run_peer_connection(connection)
@@ -347,13 +349,14 @@ class PeerConnections:
     async def _connect_to_peer(
         self, http: aiohttp.ClientSession, addresses: list[str], port: int
     ) -> aiohttp.ClientWebSocketResponse:
-        last: Exception = OSError("the peer's host name did not resolve to any address")
         for address in addresses:
             try:
                 return await self._connect_to_address(http, f"{format_url_host(address)}:{port}{PATH}")
             except (OSError, aiohttp.ClientError, TimeoutError) as error:
-                last = error
-        raise last
+                drop_tracebacks(error)
+                if address == addresses[-1]:
+                    raise
+        raise OSError("the peer's host name did not resolve to any address")
 
     async def _connect_to_address(
         self, http: aiohttp.ClientSession, address: str
@@ -372,6 +375,7 @@ class PeerConnections:
         try:
             return await connect("https")
         except aiohttp.ClientSSLError as error:
+            drop_tracebacks(error)
             if self._tls_config.required:
                 raise Problem(
                     "tls_required", f"TLS handshake failed and --tls-required is set: {error}"
@@ -442,6 +446,7 @@ class PeerConnections:
             await ws.close()
         else:
             await self._run_peer_connection(connection)
+        release_websocket(ws)
         return ws
 
     def _limit_pending_handshakes(self) -> None:

@@ -252,6 +252,7 @@ class MonitoredConnection(asyncio.Protocol):
     def end_connection(self) -> None:
         self.monitor.limiter.remove_connection(self)
         self.monitor.plaintext_counts[self._port_kind] -= self._is_plaintext
+        self._is_plaintext = False
 
     def admit_before_handshake(self, address: str, cancel_handshake: Callable[[], object]) -> bool:
         """Count the connection before its TLS handshake. Return false if it must be dropped."""
@@ -261,7 +262,9 @@ class MonitoredConnection(asyncio.Protocol):
     def finish_handshake(self) -> None:
         self._cancel_handshake = None
         if self.transport is None:
-            self.monitor.limiter.remove_connection(self)
+            # No transport reports the end of a connection that was never established, yet the protocol must
+            # still free its slot and break its reference cycles. A second call has no effect.
+            self.connection_lost(None)
 
     def refuse_requests(self, error: Problem) -> None:
         self.refusal_error = error

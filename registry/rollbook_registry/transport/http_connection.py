@@ -193,7 +193,8 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
             self._is_borrowed = True
             error = self.monitor.admit_forwarded_client(self, request.remote or "")
         if error is not None and request.path not in self._paths_despite_refusal:
-            raise error
+            # Raise a copy, because the traceback of the original would refer back to this connection.
+            raise error.replace()
 
     def end_request(self) -> None:
         if self._is_borrowed:

@@ -182,12 +182,13 @@ class TlsAcceptor:
     async def accept_client(self, accepted: socket.socket, address: tuple[Any, ...]) -> None:
         connection = self._make_connection()
         task = asyncio.current_task()
-        if task is None or not connection.admit_before_handshake(str(address[0]), task.cancel):
-            accepted.close()
-            return
         try:
-            await self._start_connection(accepted, connection)
+            if task is not None and connection.admit_before_handshake(str(address[0]), task.cancel):
+                await self._start_connection(accepted, connection)
+            else:
+                accepted.close()
         finally:
+            del task  # A canceled task refers to this frame through its traceback.
             connection.finish_handshake()
 
     async def _start_connection(self, accepted: socket.socket, connection: MonitoredConnection) -> None:

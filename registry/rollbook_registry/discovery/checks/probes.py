@@ -240,6 +240,7 @@ async def _probe_http(
         )
         status = await http_probe.read_final_status(reader, limit=MAX_LINE)
     except (OSError, http_probe.InvalidResponseError) as error:
+        error.__traceback__ = None  # The reader stores the error, so its traceback forms a reference cycle.
         return ProbeResult(ProbeOutcome.BAD_ANSWER, _describe_probe_error(error))
     finally:
         # Abort the connection, because a graceful close would wait for the rest of the response.
