@@ -37,7 +37,7 @@ class RegistrySettings(DiscoverySettings, ApiSettings, StorageSettings, BackupSe
     collect_interval: float = setting(
         3600.0,
         "Interval between scheduled full garbage collections, which the registry runs when it is mostly "
-        "idle. Use 0 to disable them.",
+        "idle. They also detect and free leaked memory. Use 0 to disable them.",
         unit="s",
         minimum=0.0,
         maximum=604_800.0,

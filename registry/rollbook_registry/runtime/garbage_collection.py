@@ -1,26 +1,35 @@
 """Garbage collector tuning that keeps event loop pauses short.
 
 Commands and client connections leave no reference cycles behind, which
-``tests/unit/registry/runtime/test_reference_cycles.py`` verifies. Full collections therefore find nothing,
-yet they would take up to a second with a full catalog. This module bounds the cost of every collection:
+``tests/unit/registry/runtime/test_*_cycles.py`` verify. Full collections therefore find nothing, yet they
+would take up to a second with a full catalog. This module bounds the cost of routine collections:
 
 - Young objects are collected several times per second. Python triggers a collection only when the number of
   objects grows, so under steady churn it would let 100,000 young objects accumulate and then take 50 ms to
   scan them. The automatic threshold is also raised, because most young objects belong to short-lived
   requests.
 - Whenever enough old objects have accumulated, they are collected once and then frozen, so that the collector
-  never scans them again. The objects that exist after startup are frozen as well.
+  skips them. The objects that exist after startup are frozen as well.
 - Otherwise, old objects are collected only at long intervals, preferably while the process is idle.
+
+If a bug does leave a cycle among frozen objects, none of these collections can free it. A scheduled
+collection therefore scans the frozen objects too if their number has grown by a quarter since their last
+scan. This limits a leak to a fraction of the heap, and a registry of constant size never pays for the scan.
 """
 
 from __future__ import annotations
 
 import gc
 import time
+from collections import Counter
 from typing import TYPE_CHECKING, Final, Literal, Self
+
+import structlog
 
 if TYPE_CHECKING:
     from rollbook_registry.runtime.metrics import RuntimeMetrics
+
+log = structlog.get_logger("rollbook.registry")
 
 IDLE_CPU_SHARE: Final = 0.5
 """The process is considered idle while it uses less than this fraction of a CPU core."""
@@ -36,12 +45,11 @@ YOUNG_OBJECTS: Final = 20_000
 MAX_OLD_OBJECTS: Final = 10_000
 """Number of old objects that causes a freeze. Reference counting still frees frozen objects."""
 
-MAX_OLD_GARBAGE: Final = 100_000
-"""Number of old objects that must be found in reference cycles before frozen objects are scanned again.
+MAX_FROZEN_GROWTH: Final = 1.25
+"""The factor by which the number of frozen objects can grow before they are scanned again."""
 
-Such cycles are a bug. Those that were frozen would leak, so a long pause is then the lesser evil. This
-safeguard notices the bug only if some of its cycles die before they are frozen.
-"""
+MIN_LEAKED_OBJECTS: Final = 10_000
+"""Number of unreachable frozen objects that indicates a leak. Startup alone leaves fewer than this."""
 
 _DISABLED_THRESHOLD: Final = 2**31 - 1
 """A threshold high enough that Python never starts a full collection by itself."""
@@ -55,6 +63,29 @@ def count_old_objects() -> int:
     must be created and released within one instruction, which ``map`` achieves.
     """
     return sum(map(len, map(gc.get_objects, [2])))
+
+
+def _scan_frozen_objects() -> None:
+    """Scan all objects, report and free any leak, and freeze the remaining objects again."""
+    gc.unfreeze()
+    # This flag makes the collector list unreachable objects in `gc.garbage` instead of freeing them.
+    flags = gc.get_debug()
+    gc.set_debug(flags | gc.DEBUG_SAVEALL)
+    gc.collect()
+    gc.set_debug(flags)
+    leaked = Counter(map(type, gc.garbage))
+    gc.garbage.clear()
+    # Freeing the objects takes a second scan, which doubles the pause. If there are only a few, leave them
+    # for a later scan, which will count them again.
+    if leaked.total() >= MIN_LEAKED_OBJECTS:
+        gc.collect()
+        log.warning(
+            "memory_leak_found",
+            objects=leaked.total(),
+            types={f"{kind.__module__}.{kind.__qualname__}": count for kind, count in leaked.most_common(10)},
+            effect="the leaked objects were freed, which paused the registry; report this as a bug",
+        )
+    gc.freeze()
 
 
 class FullCollectionSchedule:
@@ -82,7 +113,7 @@ class GarbageCollector:
 
     def __init__(self, metrics: RuntimeMetrics, *, interval: float) -> None:
         self._metrics = metrics
-        self._old_garbage = self._promotions = 0
+        self._frozen_after_scan = self._promotions = 0
         self._schedule = FullCollectionSchedule(time.monotonic(), time.process_time(), interval=interval)
         self._started_at = 0.0
         self._thresholds = gc.get_threshold()
@@ -91,6 +122,7 @@ class GarbageCollector:
     def __enter__(self) -> Self:
         gc.callbacks.append(self._on_collection)
         gc.freeze()
+        self._frozen_after_scan = gc.get_freeze_count()
         gc.set_threshold(YOUNG_OBJECTS, self._thresholds[1], _DISABLED_THRESHOLD)
         gc.enable()
         return self
@@ -106,16 +138,15 @@ class GarbageCollector:
         gc.collect(1 if is_due or gc.get_count()[1] >= self._thresholds[1] else 0)
         # Python counts the collections that have added old objects since the last full collection.
         has_grown, self._promotions = gc.get_count()[2] != self._promotions, gc.get_count()[2]
-        if is_due and self._old_garbage > MAX_OLD_GARBAGE:
-            self._old_garbage = 0
-            gc.unfreeze()
+        if has_grown and count_old_objects() > MAX_OLD_OBJECTS:
             gc.collect()
             gc.freeze()
-        elif has_grown and count_old_objects() > MAX_OLD_OBJECTS:
-            self._old_garbage += gc.collect()
-            gc.freeze()
         elif is_due:
-            self._old_garbage += gc.collect()
+            gc.collect()
+        # Counting the frozen objects visits each of them, so it is too slow to do on every call.
+        if is_due and gc.get_freeze_count() > MAX_FROZEN_GROWTH * self._frozen_after_scan:
+            _scan_frozen_objects()
+            self._frozen_after_scan = gc.get_freeze_count()
 
     def _on_collection(self, phase: Literal["start", "stop"], info: dict[str, int]) -> None:
         if phase == "start":
@@ -123,4 +154,5 @@ class GarbageCollector:
             return
         duration = time.perf_counter() - self._started_at
         self.pause_seconds += duration
-        self._metrics.record_collection(info["generation"], duration, info["collected"])
+        freed = 0 if gc.get_debug() & gc.DEBUG_SAVEALL else info["collected"]
+        self._metrics.record_collection(info["generation"], duration, freed)

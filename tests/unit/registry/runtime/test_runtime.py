@@ -18,12 +18,13 @@ from collections import deque
 import pytest
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
-from tests.support.timeouts import LONG_TIMEOUT, until
+from tests.support.timeouts import LONG_TIMEOUT, NEVER, until
 
 from rollbook_registry.runtime.garbage_collection import (
     MAX_DEFERRED_INTERVALS,
-    MAX_OLD_GARBAGE,
+    MAX_FROZEN_GROWTH,
     MAX_OLD_OBJECTS,
+    MIN_LEAKED_OBJECTS,
     FullCollectionSchedule,
     GarbageCollector,
     count_old_objects,
@@ -173,22 +174,72 @@ def test_counting_old_objects_does_not_break_a_tuple_that_another_thread_is_buil
     assert not errors
 
 
-@pytest.mark.slow
-def test_frozen_cycles_are_collected_once_old_objects_are_known_to_form_cycles(runtime_metrics):
-    with GarbageCollector(runtime_metrics, interval=1e-9) as collector:
-        cycles = [Cycle() for _ in range(2 * MAX_OLD_OBJECTS)]
-        collector.collect_garbage()
-        frozen = weakref.ref(cycles.pop())
-        for _ in range(MAX_OLD_GARBAGE // 5000 + 1):
-            assert frozen() is not None
-            cycles = [Cycle() for _ in range(5000)]
-            gc.collect(1)
-            cycles.clear()
+def count_objects_for_a_scan():
+    """Return how many more objects must be frozen to cause a scan, with a margin for those that are freed."""
+    return int(gc.get_freeze_count() * (MAX_FROZEN_GROWTH - 1)) + 2 * MAX_OLD_OBJECTS
+
+
+def leak_frozen_cycles(collector, count):
+    """Create cycles that are frozen while they are in use, and return a weak reference to the first one."""
+    first = None
+    for _ in range(0, count, 2 * MAX_OLD_OBJECTS):
+        in_use = [Cycle() for _ in range(2 * MAX_OLD_OBJECTS)]
+        first = first or weakref.ref(in_use[0])
+        while id(in_use) in map(id, gc.get_objects()):
             collector.collect_garbage()
-            if frozen() is None:
-                break
-        collector.collect_garbage()
-        assert frozen() is None
+    return first
+
+
+@pytest.fixture
+def scans(monkeypatch):
+    """A list that receives an item whenever the frozen objects are thawed."""
+    gc.unfreeze()
+    gc.collect()  # The garbage of earlier tests would look like a leak.
+    calls, unfreeze = [], gc.unfreeze
+    monkeypatch.setattr(gc, "unfreeze", lambda: calls.append(unfreeze()))
+    return calls
+
+
+def run_scheduled_collection(collector):
+    collector._schedule._last_collection -= MAX_DEFERRED_INTERVALS * NEVER
+    collector.collect_garbage()
+
+
+@pytest.mark.slow
+def test_cycles_that_die_after_they_were_frozen_are_freed_and_reported(runtime_metrics, metrics, scans):
+    with GarbageCollector(runtime_metrics, interval=NEVER) as collector, capture_logs() as logs:
+        for leaks in (1, 2):
+            frozen = leak_frozen_cycles(collector, count_objects_for_a_scan())
+            assert frozen() is not None
+            run_scheduled_collection(collector)
+            assert frozen() is None
+            assert len(scans) == len(logs) == leaks
+    assert (logs[0]["event"], logs[0]["log_level"]) == ("memory_leak_found", "warning")
+    assert logs[0]["types"][f"{__name__}.Cycle"] >= MIN_LEAKED_OBJECTS
+    reported = sum(entry["objects"] for entry in logs)
+    assert reported <= metrics.get_sample_value("rollbook_collector_found_total") < 2 * reported
+    assert (gc.get_debug(), gc.garbage) == (0, [])
+
+
+@pytest.mark.slow
+def test_growth_causes_one_scan_and_churn_causes_none(runtime_metrics, scans):
+    with GarbageCollector(runtime_metrics, interval=NEVER) as collector, capture_logs() as logs:
+        size = count_objects_for_a_scan()
+        for _ in range(4):
+            catalog = [[] for _ in range(size)]
+            run_scheduled_collection(collector)
+            assert len(scans) == 1
+            catalog.clear()
+    assert not logs
+
+
+@pytest.mark.slow
+def test_frozen_objects_are_not_scanned_if_full_collections_are_turned_off(runtime_metrics, scans):
+    with GarbageCollector(runtime_metrics, interval=0.0) as collector:
+        leak_frozen_cycles(collector, count_objects_for_a_scan())
+        run_scheduled_collection(collector)
+        assert not scans
+    gc.collect()
 
 
 def block_event_loop(seconds):
