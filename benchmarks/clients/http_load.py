@@ -24,9 +24,11 @@ _CHUNKED: Final = b"transfer-encoding: chunked"
 _LAST_CHUNK: Final = b"\r\n0\r\n\r\n"
 
 
-def request(method: str, path: str, body: bytes = b"") -> bytes:
+def request(method: str, path: str, body: bytes = b"", *, token: str = "") -> bytes:
     """Encode a request with the headers of a typical HTTP client."""
     lines = [f"{method} {path} HTTP/1.1", "Host: 127.0.0.1:8848", "Accept: */*", "User-Agent: bench"]
+    if token:
+        lines.append(f"Authorization: Bearer {token}")
     if body:
         lines += ["Content-Type: application/json", f"Content-Length: {len(body)}"]
     return "\r\n".join([*lines, "", ""]).encode() + body

@@ -11,25 +11,33 @@ from rollbook.protocol import MSGPACK_SUBPROTOCOL
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
 _MASK: Final = bytes.fromhex("37fa213d")
 _CLOSE: Final = 0x8
 
 
-def masked(payload: bytes) -> bytes:
-    """Encode a client's binary frame. The mask is fixed, to keep the load generator fast."""
+def masked(payload: bytes, *, is_text: bool = False) -> bytes:
+    """Encode a client's frame. The mask is fixed, to keep the load generator fast."""
     size = len(payload)
     if size < 126:
         length = bytes((0x80 | size,))
     else:
         length = b"\xfe" + size.to_bytes(2) if size < 1 << 16 else b"\xff" + size.to_bytes(8)
     key = (_MASK * (size // 4 + 1))[:size]
-    return b"\x82" + length + _MASK + (int.from_bytes(payload) ^ int.from_bytes(key)).to_bytes(size)
+    head = b"\x81" if is_text else b"\x82"
+    return head + length + _MASK + (int.from_bytes(payload) ^ int.from_bytes(key)).to_bytes(size)
 
 
 class WebSocket(asyncio.Protocol):
-    def __init__(self, on_message: Callable[[WebSocket, bytes], None]) -> None:
+    def __init__(
+        self,
+        on_message: Callable[[WebSocket, bytes], None],
+        path: str = "/session",
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
+        self._path = path
+        self._headers = {"Sec-WebSocket-Protocol": MSGPACK_SUBPROTOCOL, **(headers or {})}
         self.on_message = on_message
         self.failure = ""
         self._transport: asyncio.WriteTransport | None = None
@@ -40,12 +48,13 @@ class WebSocket(asyncio.Protocol):
         # uvloop transports implement the asyncio interface without inheriting from it.
         self._transport = transport = cast("asyncio.WriteTransport", transport)
         key = base64.b64encode(os.urandom(16)).decode()
+        headers = "".join(f"{name}: {value}\r\n" for name, value in self._headers.items())
         transport.write(
             (
-                "GET /session HTTP/1.1\r\nHost: 127.0.0.1:7848\r\n"
+                f"GET {self._path} HTTP/1.1\r\nHost: 127.0.0.1:7848\r\n"
                 "Upgrade: websocket\r\nConnection: Upgrade\r\n"
                 f"Sec-WebSocket-Key: {key}\r\nSec-WebSocket-Version: 13\r\n"
-                f"Sec-WebSocket-Protocol: {MSGPACK_SUBPROTOCOL}\r\n\r\n"
+                f"{headers}\r\n"
             ).encode()
         )
 
@@ -101,9 +110,16 @@ class WebSocket(asyncio.Protocol):
 
 
 async def connect(
-    port: int, on_message: Callable[[WebSocket, bytes], None], tls: ssl.SSLContext | None = None
+    port: int,
+    on_message: Callable[[WebSocket, bytes], None],
+    tls: ssl.SSLContext | None = None,
+    *,
+    path: str = "/session",
+    headers: Mapping[str, str] | None = None,
 ) -> WebSocket:
     loop = asyncio.get_running_loop()
-    _, socket = await loop.create_connection(lambda: WebSocket(on_message), "127.0.0.1", port, ssl=tls)
+    _, socket = await loop.create_connection(
+        lambda: WebSocket(on_message, path, headers), "127.0.0.1", port, ssl=tls
+    )
     await socket.opened()
     return socket

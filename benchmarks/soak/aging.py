@@ -18,6 +18,10 @@ from typing import Final
 
 DAY: Final = 86_400.0
 
+REGISTRY: Final = "benchmarks.fleet.registry_program"
+OPERATOR: Final = "rollbook_operator.cli"
+
+_PACKAGES: Final = {REGISTRY: "rollbook_registry", OPERATOR: "rollbook_operator"}
 _PERIODS: Final = {
     "rollbook_registry": {
         "naming.model.fencing": "FENCE_TTL",
@@ -36,7 +40,7 @@ _CLEANUP_INTERVALS: Final = {
 def main() -> None:
     """Run the module named by the first command-line argument."""
     program = importlib.import_module(sys.argv.pop(1))
-    package = program.__name__.partition(".")[0]
+    package = _PACKAGES[program.__name__]
     for path, name in _CLEANUP_INTERVALS.get(package, {}).items():
         setattr(importlib.import_module(f"{package}.{path}"), name, 2.0)
     modules = {name: importlib.import_module(f"{package}.{path}") for path, name in _PERIODS[package].items()}

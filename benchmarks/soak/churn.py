@@ -1,20 +1,24 @@
 """Checks that the memory of the registry, a sidecar, and the operator levels off while names keep changing.
 
-The test simulates a Kubernetes cluster whose 500 pods are all replaced every day, or 15,000 pods a month. For
-each pod, it adds a new service, three clients outside Kubernetes, and four short-lived instances. For every
-tenth pod, it also publishes a configuration (see ``workloads.py``). A single sidecar looks up all these
-names, far more than a real application would use.
+The test simulates a Kubernetes cluster whose 500 pods are all replaced every day, or 21,000 in total. Each
+pod has a session and two relayed Nacos connections, and every third pod ends abruptly. For each pod, the test
+adds a new service, two clients outside Kubernetes, and four short-lived instances. For every tenth pod, it
+also publishes a configuration (see ``workloads.py``). A single sidecar looks up all these names, far more
+than a real application would use.
 
 A simulated day ends when its operations are complete, however long they take. The registry retains deleted
 configurations for 30 days, so the test runs for 12 days beyond that and compares the memory usage of the last
 six days with that of the previous six. The retention periods of terminated pods and deleted configurations
 are measured in simulated days (see ``aging.py``). All other periods elapse in real time, so the programs
-retain more of that data than they would in a real cluster.
+retain more of that data than they would in a real cluster. Each pod renews its token once, which fills the
+cache of verified tokens after 20 days.
 
 Apart from a few timeouts, the programs use the chart's flags. They also use the same memory allocators as
-their images. The registry runs as a single replica on SQLite, without authentication or TLS, and the operator
-watches a fake API server. A run with a small ``--scale`` never fills the caches, so its memory keeps growing
-and the test fails.
+their images. The registry runs as a single replica on SQLite, and its clients use TLS and service account
+tokens. Only the readiness probes and the requests for metrics are in plaintext. The registry's scheduled
+garbage collections are disabled, so that they cannot hide a leak. The registry and the operator use fake API
+servers. A run with a small ``--scale`` never fills the caches, so its memory keeps growing and the test
+fails.
 """
 
 from __future__ import annotations
@@ -35,14 +39,18 @@ from typing import TYPE_CHECKING, Final
 import aiohttp
 from aiohttp.test_utils import TestServer
 from tests.support.kubernetes.fake_api_server import FakeKube
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.network.certificates import Authority
 
 from benchmarks.capacity.clients import read_metric, run_for_each
 from benchmarks.capacity.processes import measure_directory, scratch_directory
+from benchmarks.fleet.installation import make_tls_settings
+from benchmarks.fleet.registry_program import URL_VARIABLE
 from benchmarks.harness import machine
 from benchmarks.harness.chart import MIB, Chart
 from benchmarks.harness.process import Process, Registry, Sidecar, free_port
 from benchmarks.harness.report import Findings, Result, once
-from benchmarks.soak import workloads
+from benchmarks.soak import aging, workloads
 from benchmarks.soak.aging import DAY
 from benchmarks.soak.workloads import Installation, Workload
 from rollbook_common.program.system_resources import raise_descriptor_limit
@@ -57,6 +65,8 @@ MAX_GROWTH_BYTES: Final = 512
 """The allowed memory growth between windows, per replaced pod. At full scale, the total is 1.5 MiB."""
 
 TIMEOUT: Final = 120.0
+
+ADMINISTRATOR_ACCOUNT: Final = "rollbook/administrator"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -167,22 +177,44 @@ async def _start_programs(
     flags = [
         f for f in chart.workloads["registry"].args if not f.startswith(("--http-port", "--session-port"))
     ]
-    flags += ["--host=127.0.0.1", f"--grpc-port={grpc_port}", "--udp-port=0", "--auth=none"]
+    flags += ["--host=127.0.0.1", f"--grpc-port={grpc_port}", "--udp-port=0", "--tls-required=false"]
+    flags += [f"--administrator-accounts={ADMINISTRATOR_ACCOUNT}", "--collect-interval=0"]
     # Raise the idle timeout, because the sessions send no pings. Remove empty services sooner, because the
     # default of one minute would span several simulated days.
     flags += ["--idle-timeout=1h", "--empty-service-after=1s"]
-    aging = (sys.executable, "-m", "benchmarks.harness.lean_program", "benchmarks.soak.aging")
-    registry = Registry(command=(*aging, "rollbook_registry.app.cli", *flags))
-    sidecar = Sidecar(registry.session_port, {"ROLLBOOK_CACHE_DIR": str(directory / "cache")})
+    authority, key = Authority(directory), Key("churn")
+    token_api = ApiServer(key)
+    await stack.enter_async_context(token_api.server)
+
+    def write_token(name: str, account: str) -> Path:
+        path = directory / f"{name}.token"
+        path.write_text(key.token(uid=name, pod=name, account=account, expires=workloads.TOKEN_SECONDS))
+        return path
+
+    runner = (sys.executable, "-m", "benchmarks.harness.lean_program", aging.__name__)
+    environment = make_tls_settings(authority) | {URL_VARIABLE: token_api.url}
+    registry = Registry(environment, command=(*runner, aging.REGISTRY, *flags))
+    address = f"rollbooks://127.0.0.1:{registry.session_port}"
+    sidecar = Sidecar(
+        registry.session_port,
+        {
+            "ROLLBOOK_REGISTRY": address,
+            "ROLLBOOK_REGISTRY_CA": str(authority.file),
+            "ROLLBOOK_TOKEN_FILE": str(write_token("sidecar", workloads.POD_ACCOUNT)),
+            "ROLLBOOK_CACHE_DIR": str(directory / "cache"),
+        },
+    )
+    operator_account = dict(flag.split("=", 1) for flag in flags)["--operator-account"]
     flags = [flag for flag in chart.workloads["operator"].args if not flag.startswith("--token-file")]
-    flags += [f"--registry=127.0.0.1:{registry.session_port}", f"--registry-http-port={registry.port}"]
+    flags += [f"--registry={address}", f"--registry-http-port={registry.port}"]
+    flags += [f"--registry-ca={authority.file}", f"--token-file={write_token('operator', operator_account)}"]
     flags += [
         f"--kubeconfig={directory / 'kubeconfig'}",
         "--pod-namespace=rollbook",
         f"--health-port={health_port}",
     ]
     flags.append("--reconcile-interval=10s")  # each reconciliation also forgets old terminated pods
-    command = (*aging, "rollbook_operator.cli", *flags)
+    command = (*runner, aging.OPERATOR, *flags)
     programs = [registry, sidecar, Process(*command, name="operator", port=health_port, ready="/readyz")]
     for process in programs:
         # Nothing is timed, so the programs share all cores with the load.
@@ -193,6 +225,10 @@ async def _start_programs(
     installation = Installation(
         http=await stack.enter_async_context(aiohttp.ClientSession()),
         kube=kube,
+        key=key,
+        token_api=token_api,
+        token=write_token("administrator", ADMINISTRATOR_ACCOUNT).read_text(),
+        tls=authority.trusted(),
         http_port=registry.port,
         session_port=registry.session_port,
         grpc_port=grpc_port,
@@ -202,7 +238,7 @@ async def _start_programs(
 
 
 async def run(plan: Plan) -> Findings:
-    raise_descriptor_limit(2 * plan.pods + 1000)
+    raise_descriptor_limit(3 * plan.pods + 1000)
     chart = Chart("registry.persistence.enabled=true")
     limits = {name: chart.workloads[name].memory_mib for name in ("registry", "operator")}
     limits["sidecar"] = chart.find_sidecar_memory_mib({})

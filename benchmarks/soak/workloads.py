@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
+import time
 import uuid
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,20 +15,21 @@ from benchmarks.capacity.clients import Session, make_text
 from benchmarks.clients import web_socket
 from benchmarks.clients.http_load import HttpLoad, request
 from benchmarks.nacos.nacos_grpc import connect_client, encode_request
+from benchmarks.soak.relays import GrpcRelay, HttpRelay, RelayedPod, connect_with_retries
 from rollbook import Entry, protocol
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
-from rollbook_common.nacos.payload import decode_payload
+from rollbook_common.nacos.payload import Payload, decode_payload, encode_payload
 
 if TYPE_CHECKING:
+    import ssl
+
     import aiohttp
 
-    from benchmarks.clients.grpc_client import GrpcClient
-
-INSTANCES: Final = 5
-"""Instances per workload: four in its own service (one per API), and one in a long-lived service."""
+INSTANCES: Final = 6
+"""Instances per workload: five in its own service, and one in a long-lived service."""
 
 MAX_WORKLOADS: Final = 2**22
-"""Limited by the size of 127.0.0.0/8, because each workload uses four loopback addresses."""
+"""Limited by the size of 127.0.0.0/8, because each workload reserves four loopback addresses."""
 
 LONG_LIVED_SERVICES: Final = 100
 CONFIG_EVERY: Final = 10
@@ -35,9 +37,14 @@ CONFIG_BYTES: Final = 1024
 CRASH_EVERY: Final = 100
 EXPIRATIONS_PER_CRASH: Final = 3
 PORT: Final = 8080
+GRPC_INSTANCE_PORT: Final = PORT + 3
+HTTP_INSTANCE_PORT: Final = PORT + 4
 WEIGHT: Final = 7
 TASKS: Final = 4
 """Short-lived instances per workload. They are cheap, and they fill the largest histories within a month."""
+
+POD_ACCOUNT: Final = "shop/default"
+TOKEN_SECONDS: Final = 86_400.0
 
 _LONG_TIMEOUTS: Final = {UNHEALTHY_AFTER_KEY: "3600000", REMOVE_AFTER_KEY: "3600000"}
 """Timeouts that make periodic heartbeats unnecessary, so the load does not depend on the machine's speed."""
@@ -45,18 +52,29 @@ _LONG_TIMEOUTS: Final = {UNHEALTHY_AFTER_KEY: "3600000", REMOVE_AFTER_KEY: "3600
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Installation:
-    """The clients and ports through which workloads reach the programs under test."""
+    """The clients and ports through which workloads reach the programs under test.
+
+    Attributes:
+        key: Signs service account tokens.
+        token_api: The fake API server with which the registry verifies tokens and looks up pods.
+        token: An administrator's token, which the clients outside Kubernetes use.
+    """
 
     http: aiohttp.ClientSession
     kube: Any
+    key: Any
+    token_api: Any
+    token: str
+    tls: ssl.SSLContext
     http_port: int
     session_port: int
     grpc_port: int
     sidecar_port: int
 
     async def call(self, method: str, path: str, **arguments: Any) -> str:
-        url = f"http://127.0.0.1:{self.http_port}{path}"
-        async with self.http.request(method, url, **arguments) as response:
+        url = f"https://127.0.0.1:{self.http_port}{path}"
+        headers = {"Authorization": f"Bearer {self.token}"}
+        async with self.http.request(method, url, headers=headers, ssl=self.tls, **arguments) as response:
             text = await response.text()
         if not response.ok:
             raise RuntimeError(f"{method} {path} returned {response.status}: {text}")
@@ -68,10 +86,11 @@ class Installation:
 
 
 class Workload:
-    """A pod and three other clients that register instances in the same service.
+    """A pod and two clients outside Kubernetes, which all register instances in the same service.
 
-    The pod uses a session, and the other clients use the native HTTP API, the Nacos HTTP API, and the Nacos
-    gRPC API. Every method raises an exception if one of its requests fails.
+    The pod has a session, and it uses the Nacos gRPC and HTTP APIs through the relay. The other clients
+    connect directly to the native HTTP API and the Nacos HTTP API. Every method raises an exception if one of
+    its requests fails.
     """
 
     def __init__(self, number: int, installation: Installation) -> None:
@@ -79,21 +98,22 @@ class Workload:
         self._at = installation
         self._uid = str(uuid.uuid4())
         self._name = f"job-{number}-{self._uid[:8]}"
-        self._pod_ip, self._native_ip, self._nacos_ip, self._grpc_ip = (
-            _address(4 * number + n) for n in range(4)
-        )
+        self._pod_ip, self._native_ip, self._nacos_ip = (_address(4 * number + n) for n in range(3))
         self._native_path = f"/services/{self._name}/instances/{self._native_ip}:{PORT}:DEFAULT"
         self._nacos_instance = {"serviceName": self._name, "ip": self._nacos_ip, "port": str(PORT)}
+        self._relayed_instance = self._nacos_instance | {"ip": self._pod_ip, "port": str(HTTP_INSTANCE_PORT)}
         self._config = {"dataId": self._name, "group": "DEFAULT_GROUP"}
         self._config_api = (
             None if number % CONFIG_EVERY else ("native", "http", "grpc", "map")[number // CONFIG_EVERY % 4]
         )
         self._session = Session()
-        self._grpc: GrpcClient
+        self._grpc = GrpcRelay()
+        self._http = HttpRelay()
 
     async def start(self) -> None:
         """Register all instances, and wait until the sidecar serves them and the configuration."""
         annotations = {"register": "true", "service": self._name, "port": PORT, "weight": WEIGHT}
+        annotations["nacos-client"] = "spring"
         self._pod = make_pod(
             self._name,
             uid=self._uid,
@@ -102,17 +122,22 @@ class Workload:
             status__podIPs=[{"ip": self._pod_ip}],
         )
         self._at.kube.put(self._pod)
+        self._at.token_api.pods[f"shop/{self._name}"] = self._pod
+        token = self._issue_token(time.time())
         long_lived = f"orders-{self._number % LONG_LIVED_SERVICES}"
-        await self._register(self._name, {"version": self._name, **_LONG_TIMEOUTS}, owner=self._uid)
-        entry = Entry(service=long_lived, ip=self._native_ip, port=PORT + 1, metadata=_LONG_TIMEOUTS)
-        await self._session.ask(protocol.Register(id=2, entries=[entry]))
+        await self._register(self._name, {"version": self._name, **_LONG_TIMEOUTS}, token, owner=self._uid)
         await self._session.ask(protocol.Subscribe(id=3, service=self._name))
-        self._grpc = await connect_client(
-            self._at.grpc_port, encode_request("HealthCheckRequest"), on_message=_acknowledge_push
+        pod = RelayedPod(self._at.session_port, self._at.tls, self._pod_ip, token)
+        await self._http.connect(pod)
+        metadata = json.dumps(_LONG_TIMEOUTS)
+        await self._http.call(
+            "POST", "/nacos/v1/ns/instance", self._relayed_instance | {"metadata": metadata}
         )
-        await self._change_grpc_instance("registerInstance")
+        await self._grpc.connect(pod)
+        await self._change_grpc_instance("registerInstance", self._name)
+        await self._change_grpc_instance("registerInstance", long_lived)
         await self._call_grpc("SubscribeServiceRequest", subscribe=True, serviceName=self._name)
-        await self._at.call("GET", "/nacos/v1/ns/instance/list", params={"serviceName": self._name})
+        await self._http.call("GET", "/nacos/v1/ns/instance/list", {"serviceName": self._name})
         text = make_text(self._name, CONFIG_BYTES)
         await self._publish_config(text)
         listened = [{**self._config, "md5": ""}]
@@ -125,35 +150,58 @@ class Workload:
         while not await self._is_served(text):
             await asyncio.sleep(0.2)
 
+    def _issue_token(self, now: float) -> str:
+        claims = {"uid": self._uid, "pod": self._name, "account": POD_ACCOUNT}
+        return str(self._at.key.token(**claims, expires=TOKEN_SECONDS, now=now))
+
     async def _send_heartbeats(self) -> None:
         self._session.send(protocol.Beat(term=self._term))
         await self._at.call("PUT", f"{self._native_path}/beat?term=1")
         await self._at.call("PUT", "/nacos/v1/ns/instance/beat", params=self._nacos_instance)
+        await self._http.call("PUT", "/nacos/v1/ns/instance/beat", self._relayed_instance)
 
     async def stop(self) -> None:
-        """Remove everything. Every third pod and gRPC client disappears without a graceful shutdown."""
+        """Renew the pod's token and then remove everything.
+
+        Every third pod disappears without deregistering or closing its connections properly, so its instances
+        remain until the operator reports that it is gone.
+        """
+        # Date the token ahead, because one that is issued within the same second would be identical.
+        renewed = self._issue_token(time.time() + 1)
+        for relay in (self._grpc, self._http):
+            relay.renew_token(renewed)
         await self._send_heartbeats()
         await self._delete_config()
         await self._at.call("DELETE", self._native_path)
         await self._at.call("DELETE", "/nacos/v1/ns/instance", params=self._nacos_instance)
         if self._number % 3:
-            await self._change_grpc_instance("deregisterInstance")
+            await self._change_grpc_instance("deregisterInstance", self._name)
+            await self._http.call("DELETE", "/nacos/v1/ns/instance", self._relayed_instance)
             self._pod["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
             self._at.kube.put(self._pod)
-        released = await self._session.ask(protocol.Release(id=4))
-        assert isinstance(released, protocol.Done), released
+            released = await self._session.ask(protocol.Release(id=4))
+            assert isinstance(released, protocol.Done), released
+            await self._grpc.close()
+            await self._http.close()
+        else:
+            self._grpc.abort()
+            self._http.abort()
         self._session.socket.close()
-        self._grpc.close()
         self._at.kube.delete("shop", self._name)
+        del self._at.token_api.pods[f"shop/{self._name}"]
 
     async def crash(self) -> None:
         """Register instances with short timeouts and let them expire. Call this instead of `start`."""
-        await self._register(f"crashed-{self._name}", {UNHEALTHY_AFTER_KEY: "2000", REMOVE_AFTER_KEY: "3000"})
+        timeouts = {UNHEALTHY_AFTER_KEY: "2000", REMOVE_AFTER_KEY: "3000"}
+        await self._register(f"crashed-{self._name}", timeouts, self._at.token)
         self._session.socket.close()
 
-    async def _register(self, service: str, metadata: dict[str, str], *, owner: str = "") -> None:
+    async def _register(self, service: str, metadata: dict[str, str], token: str, *, owner: str = "") -> None:
         """Register through a new session, the native HTTP API, and the Nacos HTTP API."""
-        self._session.socket = await web_socket.connect(self._at.session_port, self._session.receive)
+        at, headers = self._at, {"Authorization": f"Bearer {token}"}
+        self._session.socket = await connect_with_retries(
+            lambda: web_socket.connect(at.session_port, self._session.receive, at.tls, headers=headers)
+        )
         attached = await self._session.ask(protocol.Attach(lease=self._uid))
         assert isinstance(attached, protocol.Attached)
         self._term = attached.term
@@ -172,7 +220,8 @@ class Workload:
     async def _is_served(self, text: str) -> bool:
         status, body = await self._at.ask_sidecar(f"/services/{self._name}")
         # Only the operator knows the pod's weight, so this also shows that it has registered the pod.
-        if status != 200 or sorted(i["weight"] for i in json.loads(body)["instances"]) != [1, 1, 1, WEIGHT]:
+        weights = [instance["weight"] for instance in json.loads(body)["instances"]] if status == 200 else []
+        if len(weights) != INSTANCES - 1 or WEIGHT not in weights:
             return False
         status, body = await self._at.ask_sidecar(f"/configs/{self._name}")
         return status == 200 and text in body if self._config_api else status == 404
@@ -186,7 +235,7 @@ class Workload:
             case "http":
                 await self._at.call("POST", "/nacos/v1/cs/configs", data={**self._config, "content": text})
             case "grpc":
-                await self._call_grpc("ConfigPublishRequest", content=text, **self._config)
+                await self._call_grpc_as_administrator("ConfigPublishRequest", content=text, **self._config)
             case "map":
                 metadata = {
                     "namespace": "shop",
@@ -203,45 +252,51 @@ class Workload:
             case "http":
                 await self._at.call("DELETE", "/nacos/v1/cs/configs", params=self._config)
             case "grpc":
-                await self._call_grpc("ConfigRemoveRequest", **self._config)
+                await self._call_grpc_as_administrator("ConfigRemoveRequest", **self._config)
             case "map":
                 self._at.kube.delete_config_map("shop", self._name)
 
-    async def _change_grpc_instance(self, kind: str) -> None:
-        instance = {"ip": self._grpc_ip, "port": PORT}
-        await self._call_grpc("InstanceRequest", type=kind, serviceName=self._name, instance=instance)
+    async def _change_grpc_instance(self, kind: str, service: str) -> None:
+        instance = {"ip": self._pod_ip, "port": GRPC_INSTANCE_PORT}
+        await self._call_grpc("InstanceRequest", type=kind, serviceName=service, instance=instance)
 
     async def _call_grpc(self, kind: str, **fields: Any) -> None:
-        response = json.loads(decode_payload(await self._grpc.request(encode_request(kind, **fields))).body)
-        if response["resultCode"] != 200:
-            raise RuntimeError(f"{kind} failed: {response}")
+        _check_grpc_response(kind, await self._grpc.client.request(encode_request(kind, **fields)))
+
+    async def _call_grpc_as_administrator(self, kind: str, **fields: Any) -> None:
+        """Send a request on a direct connection, because a pod is not allowed to change configurations."""
+        at, check = self._at, encode_request("HealthCheckRequest")
+        client = await connect_with_retries(lambda: connect_client(at.grpc_port, check, tls=at.tls))
+        request = Payload(kind, json.dumps(fields).encode(), {"accessToken": self._at.token})
+        _check_grpc_response(kind, await client.request(encode_payload(request)))
+        client.close()
+
+
+def _check_grpc_response(kind: str, data: bytes) -> None:
+    response = json.loads(decode_payload(data).body)
+    if response["resultCode"] != 200:
+        raise RuntimeError(f"{kind} failed: {response}")
 
 
 async def run_tasks(numbers: range, installation: Installation) -> None:
     """Register short-lived instances in new services, look up the services, and deregister the instances."""
     tasks = [(f"task-{n // 2}", _address(n)) for n in range(TASKS * numbers.start, TASKS * numbers.stop)]
+    token = installation.token
     registrations, deregistrations = [], []
     for service, ip in tasks:
         body = json.dumps({"ip": ip, "port": PORT + 2, "metadata": _LONG_TIMEOUTS}).encode()
-        registrations.append(request("POST", f"/services/{service}/instances", body))
-        deregistrations.append(request("DELETE", f"/services/{service}/instances/{ip}:{PORT + 2}:DEFAULT"))
+        registrations.append(request("POST", f"/services/{service}/instances", body, token=token))
+        path = f"/services/{service}/instances/{ip}:{PORT + 2}:DEFAULT"
+        deregistrations.append(request("DELETE", path, token=token))
     lookups = [request("GET", f"/services/{service}") for service, _ in tasks[::2]]
-    for port, requests, status in (
-        (installation.http_port, registrations, 201),
-        (installation.sidecar_port, lookups, 200),
-        (installation.http_port, deregistrations, 204),
+    for port, tls, requests, status in (
+        (installation.http_port, installation.tls, registrations, 201),
+        (installation.sidecar_port, None, lookups, 200),
+        (installation.http_port, installation.tls, deregistrations, 204),
     ):
-        await HttpLoad(port, iter(requests), status).until(len(requests))
+        await HttpLoad(port, iter(requests), status, tls=tls).until(len(requests))
 
 
 def _address(number: int) -> str:
     number += 256  # skip 127.0.0.0/24
     return f"127.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
-
-
-def _acknowledge_push(client: GrpcClient, data: bytes) -> None:
-    push = decode_payload(data)
-    request_id = json.loads(push.body)["requestId"]
-    client.write(
-        encode_request(push.type.replace("Request", "Response"), requestId=request_id, resultCode=200)
-    )
