@@ -62,6 +62,7 @@ class Round:
     probes: int
     failed_probes: list[str]
     slowest_probe_seconds: float
+    last_error: str = ""
 
     def list_problems(self) -> list[str]:
         checks = {
@@ -135,6 +136,7 @@ async def deploy(installation: Installation, fleet: Generator, *, idle: float, p
         probes=len(probes.durations),
         failed_probes=probes.failures,
         slowest_probe_seconds=max(probes.durations, default=0.0),
+        last_error=fleet.last_error if added["failed_requests"] else "",
     )
 
 

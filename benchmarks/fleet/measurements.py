@@ -102,6 +102,7 @@ async def measure_replicas(
         if not await fleet.wait_until_ready(pods / given.rate + given.patience):
             return {"problems": [f"the fleet did not start; the last error was: {fleet.last_error}"]}
         await fleet.wait_until_current(deployment.DELIVERY_TIMEOUT)
+        await replicas.wait_until_settled()
         print(f"  started in {time.monotonic() - began:.0f} s", flush=True)
         replicas.apply_quotas()
         await asyncio.sleep(given.settle)

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from benchmarks.harness.process import Registry
 
 DEFAULT_REPLICAS: Final = 3
+SETTLE_TIMEOUT: Final = 180.0
 READINESS_PERIOD: Final = 2.0
 ENDPOINT_DELAY: Final = 1.0
 """Seconds until the Service stops sending connections to a pod that was deleted or whose process died."""
@@ -90,6 +91,18 @@ class StatefulSet:
         # While a replica is down, a pod could otherwise take one of its ports as a source port.
         reserved = ",".join(f"{replica.port},{replica.session_port}" for replica in self.replicas)
         Path("/proc/sys/net/ipv4/ip_local_reserved_ports").write_text(reserved)
+
+    async def wait_until_settled(self) -> None:
+        """Wait until the replicas have settled after their first start, and discard the log so far.
+
+        After a cold start, the replicas are only provisionally ready for about half a minute. A replica that
+        restarts in that time does not take its state from its peers, as it would in a running installation.
+        """
+        settled = 0
+        async with asyncio.timeout(SETTLE_TIMEOUT):
+            while settled < len(self.replicas):
+                await asyncio.sleep(0.5)
+                settled += sum(each["event"] == "settled" for each in self.take_log_events())
 
     def apply_quotas(self) -> None:
         """Confine the replicas, which have used both cores so far, to their shares of the server's core."""
