@@ -9,8 +9,10 @@ import os
 
 import pytest
 from tests.support.programs.doc_examples import blocks, commands
+from tests.support.storage.backup_sites import make_content
 
 from clusters.tools import run, tool_env
+from rollbook_registry.tools.records.import_input import MEMORY_BYTES
 from scenes import etcd
 from scenes.config_center import PASSWORD, SECRET, VALUES, InstalledRegistry
 from scenes.release import CHART, RELEASE_NAMESPACE, installed, uninstall, upgrade
@@ -117,3 +119,11 @@ def test_the_newest_scheduled_backup_restores_a_lost_release(options, follow, ku
         assert {path: fetch_stored(registry, path) for path in stored} == stored
         assert "ok backups: the newest of 1 backup" in follow("rollbook-records backup")
         assert "0 records written" in follow("records.new")
+
+        # A pipe is read differently once the input exceeds 4 MiB.
+        for number in range(7):
+            registry.call("PUT", f"/configs/bulk-{number}", make_content(number, 900_000).decode())
+        registry.call("PUT", "/configs/orders.yaml", "pool: 1\n")
+        registry.call("PUT", "/configs/orders.yaml/gray/beta?ips=10.0.0.1", "pool: 2\n")
+        assert "0 records written" in follow("records.new")
+        assert (tmp_path / "records").stat().st_size > MEMORY_BYTES

@@ -9,6 +9,7 @@ import sys
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook.model.configs import BETA
 from rollbook_registry.auth.core.user_records import SigningKeyChange
 from rollbook_registry.configs.core.records import (
     CONFIG_HISTORY,
@@ -51,6 +52,7 @@ class Inventory:
         has_readable: Whether this version can parse at least one record.
         has_unfinished_import: Whether the records include the marker of an unfinished import.
         unreadable: The records that this version cannot parse.
+        staged_releases: The keys of the gray releases that belong to a rollout.
         installation: The ID of the installation that the records come from, if it is known.
     """
 
@@ -60,6 +62,7 @@ class Inventory:
         self.has_readable = False
         self.has_unfinished_import = False
         self.unreadable: list[UnreadableRecord] = []
+        self.staged_releases: list[str] = []
         # These are keyed by the part of the key that a version's metadata and content have in common.
         self._expected_hashes: dict[str, str] = {}
         self._content_hashes: dict[str, str] = {}
@@ -87,6 +90,8 @@ class Inventory:
         if isinstance(found, ConfigChange) and found.record is not None and not found.record.is_deleted:
             self._expected_hashes[name] = sys.intern(found.record.md5)
             self._lineages[name] = _Lineage(found.record.created_at, found.record.version)
+            if found.record.is_staged and name.endswith(f"/{BETA}"):
+                self.staged_releases.append(key)
         elif isinstance(found, ConfigTextChange) and found.text is not None:
             self._content_hashes[name] = sys.intern(found.text.md5)
         elif isinstance(found, SigningKeyChange):
@@ -146,6 +151,12 @@ class Inventory:
             if is_significant and 2 * len(some) > before[kind]:
                 return keys
         return []
+
+    def is_same_store(self, earlier: Inventory, installations: Sequence[str]) -> bool:
+        """Return whether there is proof that this store, which has the given IDs, made an earlier export."""
+        if earlier._signing_key:
+            return earlier._signing_key == self._signing_key
+        return earlier.installation in installations
 
     def _count_kinds(self) -> Counter[str]:
         return Counter(key.partition("/")[0] for key in self._lasting_keys)

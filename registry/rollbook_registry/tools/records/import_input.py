@@ -80,6 +80,7 @@ class ImportInput:
             raise make_changed_problem(key)
 
     async def read_value(self, key: str) -> bytes | None:
+        """Return a value that differs from the store's. To inspect any other value, extend `Inventory`."""
         if key not in self.digests:
             return None
         self.check_available(key)

@@ -131,7 +131,7 @@ class Importer:
             for note in wanted.notes:
                 self.report(note)
             if (self.replace or self.overwrite or self.is_restore) and (
-                skipped := await drop_rollout_releases(wanted)
+                skipped := drop_rollout_releases(wanted)
             ):
                 self.report(f"note: skipping the gray releases of unfinished rollouts{format_list(skipped)}")
             if (file := find_missing_file(self.place, self.settings)) is not None:

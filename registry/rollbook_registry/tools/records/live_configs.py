@@ -32,7 +32,7 @@ async def find_kept_configs(wanted: ImportInput, target: IndexedStore) -> set[st
     """
     # Read the latest values, because the operator may be changing them.
     kept = set()
-    for key in _list_versions(target.digests, FORMAL):
+    for key in _list_formal_versions(target.digests):
         value = await target.store.read_value(key)
         record = _decode_record(key, value)
         if record is None or not record.source.startswith(SOURCE_PREFIX):
@@ -51,24 +51,20 @@ async def find_kept_configs(wanted: ImportInput, target: IndexedStore) -> set[st
     return kept
 
 
-async def drop_rollout_releases(wanted: ImportInput) -> list[str]:
+def drop_rollout_releases(wanted: ImportInput) -> list[str]:
     """Remove from the input any gray release that a rollout created.
 
     Return the names of the affected configurations, in the format of `name_unit`.
     """
-    units = set()
-    for key in _list_versions(wanted.digests, BETA):
-        record = _decode_record(key, await wanted.read_value(key))
-        if record is not None and record.is_staged:
-            units.add(name_unit(key))
+    units = set(map(name_unit, wanted.inventory.staged_releases))
     for key in list(wanted.digests):
         if name_unit(key) in units and key.split("/")[4:5] == [BETA]:
             del wanted.digests[key]
     return sorted(units)
 
 
-def _list_versions(keys: Iterable[str], gray: str) -> list[str]:
-    return [key for key in keys if key.startswith(f"{CONFIGS.name}/") and key.endswith(f"/{gray}")]
+def _list_formal_versions(keys: Iterable[str]) -> list[str]:
+    return [key for key in keys if key.startswith(f"{CONFIGS.name}/") and key.endswith(f"/{FORMAL}")]
 
 
 def _decode_record(key: str, value: bytes | None) -> ConfigRecord | None:
