@@ -45,6 +45,7 @@ class BackupStatus(msgspec.Struct, kw_only=True, frozen=True):
         failure: Why the last attempt failed. Empty if it succeeded.
         installation: The installation ID in the newest validated backup. It is empty if that backup has no
             ID, and null if there is no backup with user data.
+        kept: The backups that are kept out of the rotation, because many of their records have disappeared.
     """
 
     interval: float
@@ -52,6 +53,7 @@ class BackupStatus(msgspec.Struct, kw_only=True, frozen=True):
     keys: dict[str, int] = {}
     failure: str = ""
     installation: str | None = None
+    kept: list[str] = []
 
 
 class InstallationReport(msgspec.Struct, kw_only=True):

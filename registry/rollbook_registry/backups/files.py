@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _NAME_REGEX: Final = re.compile(r"records-([0-9]{6,15})-([0-9]{8}T[0-9]{6}Z)(?:-key-([0-9a-f]{8}))?\.jsonl")
+KEEP_PREFIX: Final = ".keep-"
 _COMPRESSED_SUFFIXES: Final = frozenset({".gz", ".bz2", ".lz4", ".xz", ".zip", ".zst"})
 GZIP_ERRORS: Final = (gzip.BadGzipFile, EOFError, zlib.error)
 _MAX_LINE_BYTES: Final = 4 * MAX_BATCH_BYTES
@@ -79,6 +80,15 @@ def list_backups(directory: Path, *, include_compressed: bool = False) -> list[B
                 continue
             backups.append(BackupFile(int(found[1]), created_at, found[3] or NO_KEY, path))
     return sorted(backups)
+
+
+def locate_keep_marker(backup: Path) -> Path:
+    """Return the path of the empty file that keeps a backup out of the rotation."""
+    return backup.with_name(KEEP_PREFIX + backup.name)
+
+
+def list_kept_backups(backups: Sequence[BackupFile]) -> list[BackupFile]:
+    return [backup for backup in backups if locate_keep_marker(backup.path).exists()]
 
 
 def find_newest_good(backups: Sequence[BackupFile]) -> BackupFile | None:

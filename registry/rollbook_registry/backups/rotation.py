@@ -1,7 +1,8 @@
 """Adds a backup to a directory of scheduled backups, and decides which older backups it replaces.
 
-A backup is rejected if `Inventory.find_suspicious_loss` finds that the store has lost data since the last
-good backup, so a lost store cannot push the good backups out of the directory.
+A loss of data must not push the good backups out of the directory. An empty or different store is therefore
+not backed up. If `Inventory.find_suspicious_loss` finds that the same store has lost many records, they may
+have been deleted on purpose, so the backups continue, but the last earlier one is kept out of the rotation.
 """
 
 from __future__ import annotations
@@ -15,16 +16,28 @@ from typing import TYPE_CHECKING, Final, Protocol
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import sync_directory
 from rollbook_common.program.wording import format_count
-from rollbook_registry.backups.files import find_reference_backup, list_backups, name_backup
+from rollbook_registry.backups.files import (
+    KEEP_PREFIX,
+    find_reference_backup,
+    list_backups,
+    list_kept_backups,
+    locate_keep_marker,
+    name_backup,
+)
 from rollbook_registry.backups.inventory import Inventory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+    from rollbook_registry.backups.files import BackupFile
+
 LOCK_FILE: Final = ".lock"
 UNNAMED_FILE: Final = ".next-backup"
 """The temporary name of a backup in progress. If a killed process leaves it, the next run replaces it."""
+
+MAX_KEPT_BACKUPS: Final = 3
+"""Limits the backups outside the rotation, which would fill the volume if many records were deleted daily."""
 
 
 class BackupWriter(Protocol):
@@ -48,7 +61,8 @@ async def create_backup(exporter: BackupWriter, directory: Path, *, keep: int | 
         all_backups = list_backups(directory, include_compressed=True)
 
         earlier, earlier_name = None, ""
-        if not exporter.accepts_loss and (reference := find_reference_backup(all_backups)):
+        reference = None if exporter.accepts_loss else find_reference_backup(all_backups)
+        if reference is not None:
             earlier, earlier_name = exporter.read_earlier_export(reference.path), reference.path.name
             if earlier is None:
                 # Even a backup that cannot be read shows that the store should not be empty.
@@ -59,21 +73,25 @@ async def create_backup(exporter: BackupWriter, directory: Path, *, keep: int | 
         created_at, unnamed = time.time(), directory / UNNAMED_FILE
         count = await exporter.write_file(unnamed, earlier=earlier, earlier_name=earlier_name)
         is_shrinking = earlier is not None and exporter.inventory.lasting_count < earlier.lasting_count
+        lost = 0 if earlier is None else len(exporter.inventory.find_suspicious_loss(earlier))
         del earlier  # Free its memory before another backup is read.
+        if lost and reference is not None:
+            # Do this first, because the loss cannot be detected once the new backup is the reference.
+            locate_keep_marker(reference.path).touch()
         number = all_backups[-1].number + 1 if all_backups else 1
         path = unnamed.rename(directory / name_backup(number, created_at=created_at, key_id=exporter.key_id))
         sync_directory(directory)
         summary = f"{format_count(count, 'record')} backed up to {path}"
+        if lost:
+            summary += f"; warning: {_describe_kept(earlier_name, lost)}"
+        kept = _limit_kept_backups(directory, backups)
+        backups = [backup for backup in backups if backup not in kept]
 
         # Records can disappear so gradually that each backup resembles the previous one. The oldest backup is
         # then the best copy of the lost records, so the second oldest is deleted instead.
         excess = 0 if keep is None else max(0, len(backups) + 1 - keep)
-        if excess and not exporter.accepts_loss and (lost := _count_lost_since(exporter, backups[0].path)):
-            oldest = backups.pop(0)
-            summary += (
-                f"; {oldest.path.name} is kept until you delete it, because the store no longer has "
-                f"{lost} of its records"
-            )
+        if excess and not exporter.accepts_loss and (lost := _count_lost_since(exporter, backups[0], kept)):
+            summary += f"; {_describe_kept(backups.pop(0).path.name, lost)}"
         elif is_shrinking and len(backups) > excess + 1:
             # While the number of records is falling, keep the oldest backup and delete the next oldest
             # instead, unless that is the most recent earlier backup.
@@ -84,13 +102,31 @@ async def create_backup(exporter: BackupWriter, directory: Path, *, keep: int | 
     return f"{summary}; {format_count(len(expired), 'older backup')} deleted" if expired else summary
 
 
-def _count_lost_since(exporter: BackupWriter, path: Path) -> int:
-    """Count the records that have disappeared since a backup, if their absence suggests data loss."""
+def _describe_kept(name: str, lost: int) -> str:
+    return f"{name} is kept out of the rotation, because the store no longer has {lost} of its records"
+
+
+def _limit_kept_backups(directory: Path, backups: list[BackupFile]) -> list[BackupFile]:
+    """Return the first kept backup and the latest ones, and let the others return to the rotation."""
+    kept = list_kept_backups(backups)
+    del kept[1 : 1 - MAX_KEPT_BACKUPS]
+    for marker in set(directory.glob(f"{KEEP_PREFIX}*")) - {locate_keep_marker(each.path) for each in kept}:
+        marker.unlink()
+    return kept
+
+
+def _count_lost_since(exporter: BackupWriter, backup: BackupFile, kept: list[BackupFile]) -> int:
+    """Count the records that have disappeared since a backup, if their absence suggests data loss.
+
+    If a later backup is being kept, count only the records that had already disappeared by then.
+    """
+    successor = next((each for each in kept if each.number > backup.number), None)
     try:
-        earlier = exporter.read_earlier_export(path)
+        earlier = exporter.read_earlier_export(backup.path)
+        later = None if successor is None else exporter.read_earlier_export(successor.path)
     except OSError:
         return 0
-    return 0 if earlier is None else len(exporter.inventory.find_suspicious_loss(earlier))
+    return 0 if earlier is None else len((later or exporter.inventory).find_suspicious_loss(earlier))
 
 
 @contextlib.contextmanager

@@ -17,7 +17,12 @@ import structlog
 from rollbook.backoff import compute_backoff
 from rollbook_common.api.installation import BackupStatus
 from rollbook_common.settings.declarations import VARIABLE_PREFIX, list_settings
-from rollbook_registry.backups.files import find_backup_evidence, find_newest_good, list_backups
+from rollbook_registry.backups.files import (
+    find_backup_evidence,
+    find_newest_good,
+    list_backups,
+    list_kept_backups,
+)
 from rollbook_registry.backups.monitor import REFRESH_INTERVAL, BackupMonitor
 from rollbook_registry.storage.settings import StorageSettings
 
@@ -53,6 +58,7 @@ class BackupSchedule(BackupMonitor):
         try:
             backups = await asyncio.to_thread(list_backups, self._directory)
             newest = await asyncio.to_thread(find_newest_good, backups)
+            kept = await asyncio.to_thread(list_kept_backups, backups)
             evidence = await asyncio.to_thread(find_backup_evidence, self._directory)
         except OSError as error:
             self._set_failure(f"cannot read {self._directory}: {error.strerror}")
@@ -67,6 +73,7 @@ class BackupSchedule(BackupMonitor):
             keys=dict(Counter(backup.key_id for backup in backups)),
             failure=self.status.failure if self._failures else "",
             installation=evidence.installation if evidence is not None else None,
+            kept=[str(backup.path) for backup in kept],
         )
         self.has_status = True
 

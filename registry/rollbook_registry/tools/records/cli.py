@@ -181,8 +181,7 @@ def export(place: str, *, output: Path | None, plaintext: bool, force: bool, **v
 @click.option(
     "--force",
     is_flag=True,
-    help="Back up the store even if it is empty, lacks most of the records in the previous backup, "
-    "or belongs to another installation.",
+    help="Back up the store even if it is empty, or is not the store that the previous backup came from.",
 )
 @_add_store_options
 def backup(
@@ -199,7 +198,9 @@ def backup(
         )
 
     async def work(settings: StorageSettings) -> str:
-        exporter = Exporter(place, settings, report=_report, uses_store_key=True, accepts_loss=force)
+        exporter = Exporter(
+            place, settings, report=_report, uses_store_key=True, keeps_earlier=True, accepts_loss=force
+        )
         return await create_backup(exporter, backup_dir, keep=backup_keep)
 
     _report(_run_records_command(work, values))

@@ -77,6 +77,8 @@ class Exporter:
         report: Receives warnings.
         uses_store_key: Whether to encrypt with the key that the registry writes with. The keys file can
             change long before the registry restarts, and scheduled backups must not switch keys early.
+        keeps_earlier: Whether the earlier export will be kept, so that a loss of records does no harm as long
+            as the store is the same and is not empty.
         accepts_loss: Whether to export a store that appears to have lost records.
         accepts_damage: Whether to export damaged records, and the records of an unfinished import.
     """
@@ -87,6 +89,7 @@ class Exporter:
     report: Callable[[str], None]
     plaintext: bool = False
     uses_store_key: bool = False
+    keeps_earlier: bool = False
     accepts_loss: bool = False
     accepts_damage: bool = False
 
@@ -263,7 +266,9 @@ class Exporter:
         if self._identity.own_id:
             # Check this first, so that the error below never recommends another installation's backup.
             self._check_identity(evidence)
-        if lost := self.inventory.find_suspicious_loss(earlier):
+        is_same_store = self.inventory.is_same_store(earlier, self._identity.installations)
+        can_lose_records = self.keeps_earlier and is_same_store and not self.inventory.is_unused
+        if not can_lose_records and (lost := self.inventory.find_suspicious_loss(earlier)):
             raise Problem(
                 "conflict",
                 f"the store appears to have lost its data: it is missing {len(lost)} of the "

@@ -25,7 +25,10 @@ from rollbook_cli.diagnose.doctor.registry.backups import GRACE_PERIOD, check_ba
 from rollbook_common.api.installation import BackupStatus
 from rollbook_registry.app.cli import main as registry_command
 from rollbook_registry.backups.files import find_backup_evidence, list_backups, name_backup
+from rollbook_registry.backups.rotation import MAX_KEPT_BACKUPS
 from rollbook_registry.backups.schedule import BackupSchedule
+from rollbook_registry.storage.generated_records import IDENTITY_KEY
+from rollbook_registry.storage.store_identity import EVIDENCE_FILE
 
 pytestmark = pytest.mark.slow
 
@@ -110,10 +113,15 @@ async def test_a_store_that_was_lost_does_not_rotate_the_backups_away(site, repu
     await site.back_up()
     kept = site.list_backups()
     await empty(site)
+    if republished:
+        # The operator can publish only to a registry that has no evidence of its earlier store.
+        await site.write({IDENTITY_KEY: None})
+        (site.settings["data_dir"] / EVIDENCE_FILE).unlink()
     async with site.registry() as registry:
         for name in republished:
             await publish(registry, name, f"content of {name}")
-        assert "appears to have lost its data" in await site.back_up("--backup-keep=1", status=1)
+        refusal = "belongs to installation" if republished else "appears to have lost its data"
+        assert refusal in await site.back_up("--backup-keep=1", status=1)
         assert site.list_backups() == kept
         await site.back_up("--backup-keep=1", "--force")
         await site.back_up("--backup-keep=1")
@@ -145,7 +153,59 @@ async def test_instances_that_register_again_do_not_hide_a_loss(tmp_path, lost):
     await site.write(dict.fromkeys(make_instances(80)) | make_instances(81))
     await site.back_up()
     await site.write({key: None for key in parse_export(await site.export()).records if key.startswith(lost)})
-    assert "missing 3 of the 36" in await site.back_up(status=1)
+    assert "no longer has 3 of its records" in await site.back_up()
+
+
+async def replace_previews(registry, old, new):
+    """Delete three preview environments and create three others."""
+    for method, generation in (("DELETE", old), ("PUT", new)):
+        for name in () if generation is None else (f"pr-{generation}-{n}" for n in range(3)):
+            paths = [f"/namespaces/{name}", f"/configs/app.yaml?namespace={name}"]
+            for path in paths if method == "PUT" else reversed(paths):
+                status, body, _ = await registry.request(method, path, json={} if method == "PUT" else None)
+                assert status < 300, body
+
+
+async def test_backups_continue_after_a_suspicious_loss_and_the_last_earlier_one_is_kept(site):
+    async with site.registry() as registry:
+        await replace_previews(registry, None, 1)
+        for _ in range(2):
+            await site.back_up("--backup-keep=2")
+        await replace_previews(registry, 1, 2)
+        kept = list_backups(site.backups)[-1].path
+        assert f"warning: {kept.name} is kept out of the rotation" in await site.back_up("--backup-keep=2")
+        for _ in range(3):
+            assert "kept" not in await site.back_up("--backup-keep=2")
+    assert numbers(site) == [2, 5, 6]
+    async with site.registry(backup_dir=site.backups) as registry:
+        level, detail = (await run_doctor(registry))[1]["backups"]
+        assert (level, str(kept) in detail, "failed" in detail) == ("warning", True, False)
+        await site.run("import", "--overwrite", "--input", kept)
+        kept.unlink()
+        assert (await run_doctor(registry))[1]["backups"][0] == "ok"
+    assert {"namespace/pr-1-0", "namespace/pr-2-0"} <= parse_export(await site.export()).records.keys()
+    await site.back_up()
+    assert not list(site.backups.glob(".keep-*"))
+
+
+async def test_daily_losses_do_not_fill_the_volume(tmp_path):
+    site = BackupSite(tmp_path)
+    async with site.registry() as registry:
+        for day in range(1, 13):
+            await replace_previews(registry, day - 1 or None, day)
+            await site.back_up("--backup-keep=2")
+            assert len(numbers(site)) <= 2 + MAX_KEPT_BACKUPS
+    assert {1, 10, 11, 12} <= set(numbers(site))
+
+
+async def test_a_sudden_loss_does_not_release_the_backup_from_before_a_gradual_one(tmp_path):
+    site, roles = BackupSite(tmp_path), [f"role/r{number}" for number in range(16)]
+    await fill(site)
+    await site.write(dict.fromkeys(roles, b"{}"))
+    for left in (16, 10, 6, 4, 0, 0, 0):
+        await site.write(dict.fromkeys(roles[left:]))
+        await site.back_up("--backup-keep=3")
+    assert numbers(site) == [1, 4, 6, 7]
 
 
 async def test_a_changed_keys_file_does_not_affect_backups_before_a_restart(site, tmp_path):

@@ -64,6 +64,13 @@ def check_backups(status: BackupStatus | None, now: float) -> ClusterFinding:
         return "warning", "backups", "the backup directory has no complete backup", "Check again shortly."
     if is_overdue:
         return "error", "backups", f"overdue; {state}", "Check that the backup volume is accessible."
+    if status.kept:
+        detail = f"{state}; many records disappeared after {', '.join(status.kept)}"
+        advice = (
+            "If the records were deleted on purpose, delete the named backups, which are kept out of the "
+            f"rotation. Otherwise, restore the records from them. See {_GUIDE}."
+        )
+        return "warning", "backups", detail, advice
     return "ok", "backups", state, ""
 
 
