@@ -179,9 +179,9 @@ async def _start_programs(
     ]
     flags += ["--host=127.0.0.1", f"--grpc-port={grpc_port}", "--udp-port=0", "--tls-required=false"]
     flags += [f"--administrator-accounts={ADMINISTRATOR_ACCOUNT}", "--collect-interval=0"]
-    # Raise the idle timeout, because the sessions send no pings. Remove empty services sooner, because the
-    # default of one minute would span several simulated days.
-    flags += ["--idle-timeout=1h", "--empty-service-after=1s"]
+    # Raise the idle timeouts, because the connections are silent for a simulated day. Remove empty services
+    # sooner, because the default of one minute would span several simulated days.
+    flags += ["--idle-timeout=1h", "--keepalive-timeout=1h", "--empty-service-after=1s"]
     authority, key = Authority(directory), Key("churn")
     token_api = ApiServer(key)
     await stack.enter_async_context(token_api.server)
