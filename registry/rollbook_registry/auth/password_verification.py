@@ -2,14 +2,16 @@
 
 Hashing a password deliberately takes about 0.3 seconds, so it runs in threads with limited concurrency. After
 a password has been verified, an HMAC of it is cached, which lets a thousand pods with the same password log
-in for the cost of one hash. The HMAC key is random and never leaves the process.
+in for the cost of one hash. Wrong passwords are cached in the same way, because pods keep retrying with the
+old password after a change. The HMAC key is random and never leaves the process.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hmac
-from contextlib import asynccontextmanager
+from collections import OrderedDict
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -21,7 +23,7 @@ from rollbook_registry.auth.core.login_throttle import LoginThrottle
 from rollbook_registry.auth.core.user_records import check_username
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator, Callable, Iterator
 
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.password_rules import ScryptCost
@@ -33,6 +35,8 @@ MAX_CONCURRENT_HASHES: Final = 2
 """Each hash occupies a CPU core and 16 MiB of memory."""
 
 MAX_WAITING_LOGINS: Final = 1024
+
+MAX_WRONG_PASSWORDS: Final = 10_000
 
 _DIGEST_KEY_BYTES: Final = 32
 
@@ -56,12 +60,18 @@ class PasswordChecker:
         self._digest_key = random(_DIGEST_KEY_BYTES)
         self._verified: dict[str, tuple[User, bytes]] = {}
         """The HMAC of each user's verified password, and the user record that it was verified against."""
+        self._wrong: OrderedDict[bytes, ScryptHash | None] = OrderedDict()
+        """The stored hash that each rejected attempt was compared with, or ``None`` for an unknown user.
+
+        An entry applies only while the user still has that hash, so entries never need to be invalidated.
+        """
+        self._hashes_in_flight: dict[bytes, asyncio.Event] = {}
 
     async def check_password(self, username: str, password: bytes, peer: str) -> tuple[str, User]:
         """Verify a password and return the username and user record.
 
         To prevent user enumeration, an unknown user gets the same error as a wrong password, after the same
-        delay.
+        delay. In both cases, repeating the attempt needs no new hash but still counts as a failure.
 
         Credentials that previously succeeded from this address are accepted even while it is throttled.
         Otherwise, one client with an outdated password would lock out all other clients at that address.
@@ -93,27 +103,67 @@ class PasswordChecker:
             # Skip the hashing queue, so that heartbeats that carry a password never wait behind guesses.
             self._throttle.record_successful_login(peer, name, digest)
             return name, user
+        attempt = hmac.digest(self._digest_key, digest + username.encode("utf-8", "surrogatepass"), "sha256")
         if known is False:
             # The password is known to be wrong. Count the failure before other attempts can start, but still
-            # compute the hash so that the timing reveals nothing.
+            # verify it so that the timing reveals nothing.
             self._throttle.record_failed_login(peer, name, self._clock())
-            async with self.hasher.acquire_hashing_slot():
-                await self.hasher.verify_password(password, None if user is None else user.password)
+            await self._verify_once(name, password, digest, attempt, check_allowed=lambda: None)
             raise self._make_failed_login_error(name, peer)
         with self._throttle.track_login_attempt(peer, name, digest, self._clock()):
-            async with self.hasher.acquire_hashing_slot():
-                # Check again, because other attempts may have failed while this one was queued.
-                self._throttle.check_login_allowed(peer, name, self._clock())
-                user = self._records.users.get(name)
-                correct = self._compare_with_verified(
-                    name, user, digest
-                ) or await self.hasher.verify_password(password, None if user is None else user.password)
-                if user is None or not correct:
-                    self._throttle.record_failed_login(peer, name, self._clock())
-                    raise self._make_failed_login_error(name, peer)
-        self._verified[name] = user, digest
+            user = await self._verify_once(
+                name,
+                password,
+                digest,
+                attempt,
+                check_allowed=lambda: self._throttle.check_login_allowed(peer, name, self._clock()),
+            )
+            if user is None:
+                self._throttle.record_failed_login(peer, name, self._clock())
+                raise self._make_failed_login_error(name, peer)
         self._throttle.record_successful_login(peer, name, digest)
         return name, user
+
+    async def _verify_once(
+        self, name: str, password: bytes, digest: bytes, attempt: bytes, *, check_allowed: Callable[[], None]
+    ) -> User | None:
+        """Return the user if the password is correct. Identical attempts share one hash.
+
+        Args:
+            attempt: An HMAC of both the username and the password.
+            check_allowed: Called after waiting, because other attempts may have failed in the meantime.
+        """
+        # Wait for an identical attempt without taking a hashing slot, which other users need.
+        while (in_flight := self._hashes_in_flight.get(attempt)) is not None:
+            with self.hasher.track_waiting_login():
+                await in_flight.wait()
+            check_allowed()
+
+        user = self._records.users.get(name)
+        if self._compare_with_verified(name, user, digest):
+            return user
+        if attempt in self._wrong and self._wrong[attempt] == (None if user is None else user.password):
+            self._wrong.move_to_end(attempt)
+            return None
+
+        self._hashes_in_flight[attempt] = asyncio.Event()
+        try:
+            async with self.hasher.acquire_hashing_slot():
+                check_allowed()
+                # The password may have changed while this attempt was queued.
+                user = self._records.users.get(name)
+                expected = None if user is None else user.password
+                is_correct = await self.hasher.verify_password(password, expected)
+        finally:
+            self._hashes_in_flight.pop(attempt).set()
+
+        if user is not None and is_correct:
+            self._verified[name] = user, digest
+            return user
+        self._wrong[attempt] = expected
+        if len(self._wrong) > MAX_WRONG_PASSWORDS:
+            self._wrong.popitem(last=False)
+        return None
 
     def forget_user(self, username: str) -> None:
         self._verified.pop(username, None)
@@ -160,6 +210,16 @@ class PasswordHasher:
     @asynccontextmanager
     async def acquire_hashing_slot(self) -> AsyncIterator[None]:
         """Wait for a hashing slot. Callers must hold one to use `hash_password` or `verify_password`."""
+        with self.track_waiting_login():
+            await self._slots.acquire()
+        try:
+            yield
+        finally:
+            self._slots.release()
+
+    @contextmanager
+    def track_waiting_login(self) -> Iterator[None]:
+        """Count a login as waiting, or raise a 503 `Problem` if too many are waiting already."""
         if self._waiting >= self._max_waiting:
             raise Problem(
                 "registry_full",
@@ -167,13 +227,9 @@ class PasswordHasher:
             )
         self._waiting += 1
         try:
-            await self._slots.acquire()
-        finally:
-            self._waiting -= 1
-        try:
             yield
         finally:
-            self._slots.release()
+            self._waiting -= 1
 
     async def hash_password(self, password: bytes) -> ScryptHash:
         salt = self._random(password_rules.SALT_BYTES)

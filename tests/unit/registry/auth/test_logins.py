@@ -17,7 +17,7 @@ from tests.support.registry.servers import starter
 from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
-from rollbook_registry.auth import user_management
+from rollbook_registry.auth import password_verification, user_management
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
@@ -29,7 +29,7 @@ from rollbook_registry.auth.core.identity import (
     make_user_identity,
 )
 from rollbook_registry.auth.core.login_throttle import FAILURE_WINDOW
-from rollbook_registry.auth.core.user_records import SigningKey, SigningKeyChange
+from rollbook_registry.auth.core.user_records import SigningKey, SigningKeyChange, UserChange
 from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN, SIGNING_KEY_NAME
 from rollbook_registry.storage import volume_detection
 from rollbook_registry.storage.core.interface import KeyChange
@@ -159,6 +159,45 @@ async def test_a_verified_password_is_invalid_after_a_change(rig):
     await rig.login("ann", "another password")
 
 
+@pytest.mark.parametrize("state", ["unknown user", "new password unused", "new password verified"])
+async def test_pods_that_repeat_an_old_password_cost_one_hash(rig, hashes, state):
+    await rig.logins.users.update_user("ann", password="another password", by=ROOT)
+    if state == "new password verified":
+        await rig.login("ann", "another password")
+    name = "nobody" if state == "unknown user" else "ann"
+    hashes.clear()
+    for attempt in (rig.login, rig.prove):
+        problems = await asyncio.gather(
+            *(expect_problem(attempt(name, SECRET, peer=f"10.0.1.{n}")) for n in range(40))
+        )
+        assert {problem.code for problem in problems} == {"unauthenticated"}
+    assert len(hashes) == 1
+
+
+async def test_a_rejected_password_works_as_soon_as_it_becomes_correct(rig):
+    await expect_problem(rig.login("bob"))
+    await rig.enroll("bob")
+    await rig.login("bob")
+    original = rig.records.users["bob"]
+    await rig.logins.users.update_user("bob", password="another password", by=ROOT)
+    await expect_problem(rig.login("bob"))
+    await rig.logins.users.update_user("bob", password=SECRET, by=ROOT)
+    await rig.login("bob")
+    await rig.logins.users.delete_user("bob", by=ROOT)
+    await expect_problem(rig.login("bob"))
+    # A restore, or a change on another replica, arrives only through the store.
+    restored = UserChange("bob", original)
+    await rig.record_service.update_record(restored, lambda _: restored)
+    await rig.login("bob")
+
+
+async def test_only_the_most_recently_used_wrong_passwords_are_remembered(rig, hashes, monkeypatch):
+    monkeypatch.setattr(password_verification, "MAX_WRONG_PASSWORDS", 2)
+    for password in ("old", "one", "old", "two", "old", "one"):
+        await expect_problem(rig.login("ann", password))
+    assert [password for password, _ in hashes] == [b"old", b"one", b"two", b"one"]
+
+
 async def test_logs_contain_neither_passwords_nor_tokens(rig):
     with capture_logs() as logs:
         await rig.logins.users.create_user("bob", "bob's password", by=ROOT)
@@ -225,6 +264,17 @@ async def test_concurrent_and_waiting_hashes_are_limited(start, hasher):
         "unauthenticated",
         "unauthenticated",
     ]
+
+
+async def test_repeated_logins_leave_a_hashing_slot_free_but_count_as_waiting(start, hasher):
+    rig = await start(concurrency=2, max_waiting=3)
+    tries = [asyncio.create_task(expect_problem(rig.login(peer=f"10.0.1.{n}"))) for n in range(5)]
+    done, _ = await asyncio.wait(tries, timeout=TIMEOUT, return_when=asyncio.FIRST_COMPLETED)
+    assert [task.result().code for task in done] == ["registry_full"]
+    await hasher.started.wait()
+    hasher.release()
+    await asyncio.wait(tries)
+    assert hasher.in_flight == 1
 
 
 async def test_a_canceled_login_counts_and_keeps_its_slot_until_its_hash_is_done(start, hasher):
