@@ -6,16 +6,19 @@ import asyncio
 import os
 import pty
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 from tests.support.kubernetes.rollbook_processes import TIMES, pod_at, sidecar_variables, until
 from tests.support.platforms.markers import requires_proc
 from tests.support.programs.processes import RegistryProcess
 
+from rollbook_cli.commands import main
 from sdks import ReplicatedRegistry, RestartableRegistry, Sdk, entry
 
 ROOT = Path(__file__).parents[2]
@@ -200,3 +203,31 @@ async def test_config_map_is_synced_to_a_file(launcher, tmp_path):
     await until(read, lambda text: text == "currency: EUR\n", "the published content")
     publish("currency: USD\n")
     await until(read, lambda text: text == "currency: USD\n", "the new content")
+
+
+@pytest.mark.slow
+async def test_ready_pod_with_a_wrong_port_becomes_unhealthy(launcher, application):
+    registry = await launcher.registry()
+    _, create, caller = await asyncio.gather(
+        launcher.operator(registry), launcher.webhook(registry), launcher.sidecar(registry)
+    )
+
+    async def states():
+        return {i["port"]: (i["weight"], i["healthy"]) for i in await caller.instances("orders")}
+
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        wrong_port = unused.getsockname()[1]
+        pod = pod_at("orders-1", f"http={application.port},wrong={wrong_port}")
+        pod["spec"]["containers"][0]["readinessProbe"] = {"httpGet": {"port": application.port}}
+        pod = await create(pod)
+        # Only the operator knows this weight, which shows that it has reported the pod's readiness too.
+        pod["metadata"]["annotations"]["rollbook.io/weight"] = "7"
+        launcher.kube.put(pod)
+        await launcher.sidecar(registry, **sidecar_variables(pod))
+        expected = {application.port: (7, True), wrong_port: (7, False)}
+        await until(states, lambda seen: seen == expected, "only the wrong port to be unhealthy")
+        result = await asyncio.to_thread(
+            CliRunner().invoke, main, ["--at", registry.url, "explain", "orders"]
+        )
+        assert f"nothing is listening on port {wrong_port}" in " ".join(result.output.split())

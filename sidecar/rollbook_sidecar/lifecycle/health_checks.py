@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import errno
+import os
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
 from rollbook.model.identifiers import format_url_host, strip_zone
 from rollbook_common.net.application_health import check_http_health, check_tcp_health
+from rollbook_common.net.closed_ports import describe_closed_port
 from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_sidecar import settings_formats
@@ -22,6 +27,9 @@ if TYPE_CHECKING:
     from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
+
+_REFUSED: Final = os.strerror(errno.ECONNREFUSED)
+_UDP_SOCKET_TABLES: Final = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
 
 
 class HealthCheckTarget(NamedTuple):
@@ -42,7 +50,7 @@ def list_check_targets(settings: SidecarSettings, entries: Sequence[Entry]) -> l
     http_ports = {port for _, port in main_ports} if kind == "http" else set()
     targets = [
         HealthCheckTarget(
-            partial(check_tcp_health, _get_host(entry), port),
+            partial(_check_port, check_tcp_health, _get_host(entry), port),
             tuple(e.ref for e in entries if e.port == port),
             f"tcp {entry.ip} port {port}",
         )
@@ -53,7 +61,7 @@ def list_check_targets(settings: SidecarSettings, entries: Sequence[Entry]) -> l
     named = [port for name, port in main_ports if name == "http"]
     entry = next((e for e in entries if e.port in named), entries[0])
     http_target = HealthCheckTarget(
-        lambda: check_http_health(_get_host(entry), entry.port, path),
+        partial(_check_port, partial(check_http_health, path=path), _get_host(entry), entry.port),
         tuple(e.ref for e in entries if e.port in http_ports),
         f"http://{format_url_host(entry.ip)}:{entry.port}{path}",
     )
@@ -63,6 +71,30 @@ def list_check_targets(settings: SidecarSettings, entries: Sequence[Entry]) -> l
 def _get_host(entry: Entry) -> str:
     # The resolver accepts an interface name only as the zone of a link-local address.
     return entry.ip if entry.ip.startswith("fe80:") else strip_zone(entry.ip)
+
+
+async def _check_port(check: Callable[[str, int], Awaitable[str | None]], host: str, port: int) -> str | None:
+    """Run a check, and report the port as closed if nothing in the pod uses it.
+
+    A closed port overrules the pod's readiness probe, so a refused connection is not enough evidence. Callers
+    can still reach a UDP port, and a mesh proxy can forward their connections to a loopback address.
+    """
+    failure = await check(host, port)
+    if failure != _REFUSED or _is_udp_port_bound(port):
+        return failure
+    for loopback in ("127.0.0.1", "::1"):
+        if not await check_tcp_health(loopback, port):
+            return failure
+    return describe_closed_port(port)
+
+
+def _is_udp_port_bound(port: int) -> bool:
+    for table in _UDP_SOCKET_TABLES:
+        # The tables exist only on Linux, and the second one only if IPv6 is enabled.
+        with contextlib.suppress(OSError), table.open() as rows:
+            if any(row.split()[1].endswith(f":{port:04X}") for row in rows):
+                return True
+    return False
 
 
 async def _pass_check() -> str:

@@ -182,6 +182,7 @@ class RegistrationCommands:
             lease.down = down or NO_REFS
         if failure:
             self._entries.set_failure(lease, failure)
+            self._entries.confirm_closed_ports(lease, now)
         self._leases.commit_command(now)
         # Raise only after renewing the remaining entries, because a draining client may send a barrier next.
         if lease.has_lost_entries:

@@ -62,6 +62,9 @@ ListedInstances = tuple[ListedInstance, ...]
 
 _NOT_LISTED = "not listed: "
 
+_READINESS_SETTLING_TIME = 5.0
+"""Seconds for a sidecar, which repeats a failed check every second, to notice a port that has just opened."""
+
 
 class MergeRule(StrEnum):
     """The merge rule that applied to an entry.
@@ -73,9 +76,9 @@ class MergeRule(StrEnum):
     SILENT = gettext_noop("its client has stopped sending heartbeats")
     APPLICATION_DOWN = gettext_noop("its heartbeats are arriving, but its health check is failing")
     UNPROVEN = gettext_noop("its client has not reported a passing health check yet")
-    PROBED = gettext_noop("its sidecar has not run a health check yet, but its readiness probe is passing")
+    PROBED = gettext_noop("its readiness probe is passing, but its health check has not passed yet")
     UNPROBED = gettext_noop(
-        "its sidecar has not run a health check yet, and its readiness probe is missing or failing"
+        "its health check has not passed yet, and its readiness probe is missing or failing"
     )
     POD_ANSWERS = gettext_noop("its sidecar is sending heartbeats for the pod, but does not check this port")
     POD_SILENT = gettext_noop("its sidecar has stopped sending heartbeats and does not check this port")
@@ -255,6 +258,16 @@ def _pod_liveness(operator: LeaseEntry, publishers: list[LeaseEntry]) -> tuple[M
         return (MergeRule.POD_ANSWERS, True) if answers else (MergeRule.POD_SILENT, False)
     # Missed operator heartbeats say nothing about the pod, so keep its last known state.
     return (MergeRule.UNCONFIRMED if operator.silent else MergeRule.OPERATOR_ONLY), not operator.down
+
+
+def has_settled_readiness(ref: EntryRef, entries: Collection[LeaseEntry], now: float) -> bool:
+    """Return whether a port's readiness probe passed so long ago that the sidecar has checked it since."""
+    # The operator renews its lease as a whole, so ``last_heartbeat`` is the time when its entry was stored.
+    return any(
+        e.entry.probed and e.entry.ready and now - e.last_heartbeat >= _READINESS_SETTLING_TIME
+        for e in entries
+        if e.kind.is_operator and (e.entry.ip, e.entry.port) == (ref.ip, ref.port)
+    )
 
 
 def _merge_endpoint_entries(entries: Collection[LeaseEntry]) -> Iterator[MergeDecision]:

@@ -15,6 +15,7 @@ from rollbook.phrases import Phrase
 from rollbook_common.api.responses import EntryExplanation, InstanceExplanation, OverrideExplanation
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_common.nacos_client.copy_marks import get_origin
+from rollbook_common.net.closed_ports import select_port_failures
 from rollbook_registry.naming.model.leases import CHECK_FAILURE_KEY, LeaseEntry
 from rollbook_registry.naming.model.merge import (
     MergeDecision,
@@ -233,9 +234,10 @@ def _describe_rule(ref: EntryRef, listed: Instance, decisions: list[MergeDecisio
         return _UNHEALTHY_AT_ORIGIN
     if rule is MergeRule.CHECK_FAILED:
         failure = _find_check_failure(entries)
-    elif rule in {MergeRule.APPLICATION_DOWN, MergeRule.UNPROVEN, MergeRule.UNPROBED}:
+    elif rule in {MergeRule.APPLICATION_DOWN, MergeRule.UNPROVEN, MergeRule.UNPROBED, MergeRule.PROBED}:
         failure = next((e.failure for e in entries if e.failure and e.ref.port == listed.port), "")
-        rule = MergeRule.APPLICATION_DOWN if failure else rule
+        failure = select_port_failures(failure, listed.port)
+        rule = MergeRule.APPLICATION_DOWN if failure and not listed.alive else rule
     if failure:
         return Phrase("%(reason)s (%(failure)s)", reason=rule.describe(), failure=failure.replace(";", ","))
     return rule.describe()

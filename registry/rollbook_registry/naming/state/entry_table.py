@@ -6,9 +6,11 @@ import sys
 from typing import TYPE_CHECKING, Final
 
 from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE
+from rollbook_common.net.closed_ports import reports_closed_port
 from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason, PodReported
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings, silence_limits
 from rollbook_registry.naming.model.leases import EntryInterner, EntryRecord, Lease, LeaseEntry
+from rollbook_registry.naming.model.merge import has_settled_readiness
 
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef
@@ -199,6 +201,20 @@ class EntryTable:
             if lease_entry is not None and lease_entry.failure != failure:
                 lease_entry.failure = failure
                 self._pending_writes.mark_entry_changed(lease, lease_entry.ref)
+
+    def confirm_closed_ports(self, lease: Lease, now: float) -> None:
+        """Stop trusting a pod's readiness probe for the ports that have not opened although it is ready.
+
+        A sidecar cannot tell a wrong port from a slow start, because it does not know when its pod is ready.
+        """
+        for lease_entry in map(lease.find_entry, lease.down):
+            if lease_entry is None or lease_entry.proven:
+                continue
+            ref = lease_entry.ref
+            is_closed = reports_closed_port(lease_entry.failure, ref.port)
+            if is_closed and has_settled_readiness(ref, self._groups.get_entries(ref.owner), now):
+                lease_entry.proven = True
+                self.record_entry_change(lease, lease_entry, EventReason.APPLICATION_DOWN)
 
     def record_entry_change(self, lease: Lease, lease_entry: LeaseEntry, reason: EventReason) -> None:
         self.record_entry_event(lease_entry, reason)

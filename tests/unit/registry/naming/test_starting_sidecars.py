@@ -9,6 +9,7 @@ from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import LeaseKind
+from rollbook_registry.naming.reports.explanations import explain_instance
 
 SIDECAR, OPERATOR = LeaseId("sidecar"), LeaseId("operator")
 ORDERS = Entry(service="orders", ip="10.0.0.1", port=80, owner="uid-1")
@@ -74,3 +75,55 @@ def test_a_sidecar_that_falls_silent_before_its_first_verdict_is_not_alive(catal
     _operator(catalog, ready=True, probed=True)
     catalog.expiry.expire_leases([SIDECAR], 16.0)
     assert _healthy(catalog) == [False]
+
+
+CLOSED = "nothing is listening on port 80"
+
+
+def _report_failure(catalog, failure, now):
+    catalog.registrations.renew_lease(SIDECAR, term=1, down=frozenset({ORDERS.ref}), now=now, failure=failure)
+
+
+@pytest.mark.parametrize("failure", [CLOSED, f"{CLOSED}, status 503"])
+def test_a_port_that_stays_closed_in_a_ready_pod_is_unhealthy_until_it_opens(catalog, failure):
+    catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
+    _operator(catalog, ready=True, probed=True)
+    _report_failure(catalog, failure, 6.0)
+    assert _healthy(catalog) == [False]
+    catalog.registrations.renew_lease(SIDECAR, term=1, down=frozenset(), now=7.0)
+    assert _healthy(catalog) == [True]
+
+
+def test_a_slow_starter_is_healthy_as_soon_as_it_is_ready(catalog):
+    catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
+    _operator(catalog, ready=False, probed=True)
+    _report_failure(catalog, CLOSED, 100.0)
+    ready = _entry(beats_required=True, ready=True, probed=True)
+    catalog.registrations.register_entries(OPERATOR, [ready], 101.0)
+    assert _healthy(catalog) == [True]
+    # This heartbeat contains the result of a check that ran just before the port opened.
+    _report_failure(catalog, CLOSED, 101.5)
+    assert _healthy(catalog) == [True]
+
+
+@pytest.mark.parametrize("failure", ["", "Connection refused", "status 404", f"{CLOSED}80"])
+def test_other_failures_do_not_overrule_the_readiness_probe(catalog, failure):
+    """Older sidecars report these failures for working pods too, such as those with a UDP port."""
+    catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
+    _operator(catalog, ready=True, probed=True)
+    _report_failure(catalog, failure, 100.0)
+    assert _healthy(catalog) == [True]
+
+
+@pytest.mark.parametrize(
+    ("failure", "ending"),
+    [
+        (f"Connection refused, {CLOSED}", f"its health check is failing ({CLOSED})"),
+        (f"Connection refused, {CLOSED}80", "but its health check has not passed yet (Connection refused)"),
+    ],
+)
+def test_the_explanation_contains_the_failure_of_the_instances_own_port(catalog, failure, ending):
+    catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
+    _operator(catalog, ready=True, probed=True)
+    _report_failure(catalog, failure, 6.0)
+    assert explain_instance(catalog, ORDERS.ref, 6.0).because.endswith(ending)

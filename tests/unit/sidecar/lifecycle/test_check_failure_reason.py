@@ -19,7 +19,8 @@ from rollbook_sidecar.settings import SidecarSettings
 
 @pytest.mark.slow
 async def test_every_replica_explains_why_the_health_check_fails(tmp_path):
-    port, refused = free_port(), "health check is failing (Connection refused)"
+    port = free_port()
+    refused = f"health check is failing (nothing is listening on port {port})"
     ref = Entry(service="orders", ip="127.0.0.1", port=port).ref
     async with replicas(tmp_path, 2) as cluster:
         first, second = await cluster.ready()

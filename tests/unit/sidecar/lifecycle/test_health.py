@@ -8,7 +8,7 @@ import time
 import pytest
 import structlog.testing
 from aiohttp import web
-from tests.support.platforms.markers import requires_self_connections
+from tests.support.platforms.markers import requires_proc, requires_self_connections
 from tests.support.programs.file_descriptors import no_descriptors
 from tests.support.timeouts import TIMEOUT
 
@@ -281,6 +281,37 @@ def test_http_check_falls_back_to_the_first_port():
 
 def test_check_none_always_passes():
     assert targets(ports="a=80,b=81", ip="10.0.0.1", health_check="none") == [("none", [80, 81])]
+
+
+async def check_pod(port, health_check="tcp"):
+    settings = SidecarSettings(registry=("r",), service="orders", ports=str(port), health_check=health_check)
+    (target,) = health_checks.list_check_targets(settings, settings.make_entries(ip="127.0.0.2", host="h"))
+    return await target.check()
+
+
+@requires_proc
+@pytest.mark.parametrize("health_check", ["tcp", "http:/ready"])
+async def test_a_port_that_nothing_uses_is_reported_as_closed(free_port, health_check):
+    port = free_port()
+    assert await check_pod(port, health_check) == f"nothing is listening on port {port}"
+
+
+@requires_proc
+@pytest.mark.parametrize(
+    ("host", "kind", "failure"),
+    [
+        pytest.param("127.0.0.2", socket.SOCK_STREAM, "", id="pod address"),
+        pytest.param("127.0.0.1", socket.SOCK_STREAM, "Connection refused", id="behind a mesh proxy"),
+        pytest.param("127.0.0.2", socket.SOCK_DGRAM, "Connection refused", id="UDP"),
+    ],
+)
+async def test_a_port_that_callers_may_reach_is_not_reported_as_closed(free_port, host, kind, failure):
+    port = free_port()
+    with socket.socket(type=kind) as server:
+        server.bind((host, port))
+        if kind == socket.SOCK_STREAM:
+            server.listen()
+        assert await check_pod(port) == failure
 
 
 @requires_self_connections
