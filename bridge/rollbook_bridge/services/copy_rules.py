@@ -199,7 +199,7 @@ class Drift(NamedTuple):
 def find_drift(published: Copies, target: Sequence[Instance], origin: str) -> Drift | None:
     own = [(copy_key(i), i) for i in target if is_copy_from(i, origin)]
     counts = Counter(key for key, _ in own)
-    weightless = {key for key, i in published.items() if not i.weight and counts[key] == 1}
+    weightless = {key for key, i in published.items() if i.enabled and not i.weight and counts[key] == 1}
     drift = Drift(
         missing=[key for key, i in published.items() if i.enabled and key not in counts],
         doubled=[key for key in published if counts.get(key, 0) > 1],

@@ -25,10 +25,11 @@ from rollbook_bridge.services.batch_size import (
 from rollbook_bridge.services.copy_repair import Publication
 from rollbook_bridge.services.copy_rules import RemoteList, find_drift
 from rollbook_bridge.services.remote_connection_pool import decode_instance, encode_instances, send_accepted
-from rollbook_bridge.services.replica_corrections import Corrections
+from rollbook_bridge.services.replica_corrections import DISPUTE_DELAY, EXPORT_DISPUTE_DELAY, Corrections
 from rollbook_bridge.services.session_limits import is_rejection
 from rollbook_common.nacos_client.copy_marks import is_marked_export
 from rollbook_common.nacos_client.grpc_channel import HANDOVER_TIME
+from rollbook_common.nacos_client.instance_catalog import list_all_instances
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from rollbook_bridge.services.remote_connection_pool import Link, RemoteSide
     from rollbook_bridge.settings import BridgeSettings
     from rollbook_common.nacos_client.grpc_requests import RemoteConnection, RemoteService
+    from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 
 
 class BridgedService:
@@ -61,8 +63,8 @@ class BridgedService:
         self.is_read = self.needs_read = False
         self.read_problem: Problem | None = None
         self.unreadable_since: float | None = None
-        self.import_corrections = Corrections(settings.remote_name, shows_disabled=True)
-        self.export_corrections = Corrections(settings.name, shows_disabled=False)
+        self.import_corrections = Corrections(settings.remote_name, delay=DISPUTE_DELAY)
+        self.export_corrections = Corrections(settings.name, delay=EXPORT_DISPUTE_DELAY)
         self._remote_key = key._replace(namespace=settings.namespace_map[key.namespace])
         self._settings, self._local_side, self._remote_side = settings, local_side, remote_side
         self._reader: Link | None = None
@@ -166,8 +168,21 @@ class BridgedService:
         imports.record_drift(find_drift(imports.copies, listed, origin), now)
         return wanted != before
 
-    async def export_copies(self, local: Sequence[Instance], *, can_repair: bool) -> bool:
-        """Update the copies on the remote side, and return whether any of them changed."""
+    async def read_disabled_instances(self, api: RemoteHttpApi) -> list[Instance]:
+        """Return the remote instances that subscriptions omit, or none if the full list is unavailable."""
+        try:
+            found = await list_all_instances(api, self._remote_key)
+        except Problem:
+            return []  # The bridge can work without access to that list.
+        return [decode_instance(i) for i in found if not i.enabled]
+
+    async def export_copies(
+        self, local: Sequence[Instance], disabled: Sequence[Instance], *, can_repair: bool
+    ) -> bool:
+        """Update the copies on the remote side, and return whether any of them changed.
+
+        ``disabled`` contains the remote side's disabled instances if this replica must look for tombstones.
+        """
         now, exports = time.monotonic(), self.exports
         before = exports.copies
         if self._writer is None or self._writer.connection is not self._published_on:
@@ -176,7 +191,7 @@ class BridgedService:
         drift = self._find_export_drift()
         exports.record_drift(drift, now, is_urgent=exports.has_lost_copies(drift))
         drift = exports.start_repair(now) if can_repair else None
-        selected = self._select_exports(local, can_repair=can_repair, now=now)
+        selected = self._select_exports(local, disabled, can_repair=can_repair, now=now)
         wanted = exports.omit_rejected(exports.omit_contested(selected, local, now), now)
         if wanted != exports.copies:
             self._reject_excess(wanted, now)
@@ -191,11 +206,13 @@ class BridgedService:
             await self._trim_former_batches(wanted)
         return exports.copies != before
 
-    def _select_exports(self, local: Sequence[Instance], *, can_repair: bool, now: float) -> Copies:
+    def _select_exports(
+        self, local: Sequence[Instance], disabled: Sequence[Instance], *, can_repair: bool, now: float
+    ) -> Copies:
         is_stale = bool(self._local_side.read_error)
         self.export_corrections.confirm(() if is_stale else local)
         # An instance without the mark may be a native one that has inherited the metadata of a copy.
-        listed = (i for i in self.remote.instances if i.healthy and is_marked_export(i))
+        listed = (i for i in (*self.remote.instances, *disabled) if i.healthy and is_marked_export(i))
         return self.export_corrections.apply(
             self.remote.select_exports(local, name=self._settings.name),
             listed if can_repair and not self.read_problem else (),

@@ -4,11 +4,15 @@ A replica that cannot read the source keeps its copies for ``--keep-for``, and n
 them. The replicas do not talk to each other, but they all see the target's list, and communicate through it:
 
 - If a connected replica finds a copy of an instance that no longer exists, it publishes a *tombstone* for as
-  long as that copy is listed. A tombstone is a marked version of the copy with a weight of 0.
+  long as that copy is listed. A tombstone is a marked, disabled version of the copy with a weight of 0.
 - A stale replica withdraws a copy that has a tombstone, and adopts any other version of its copies.
 
 Only connected replicas publish tombstones, and only stale replicas obey them. If all replicas are cut off,
 they therefore keep every instance. In Rollbook, a tombstone also supersedes the copy of a dead replica.
+
+A tombstone must be invisible to callers, because there may be no replica to obey it. When a Nacos node dies,
+the other nodes keep its connections' copies for three minutes, and Nacos lists every distinct version of an
+address. Subscriptions omit disabled instances, so a stale replica reads the tombstones from the full list.
 """
 
 from __future__ import annotations
@@ -34,11 +38,7 @@ DISPUTE_DELAY: Final = 1.5
 """Seconds for which replicas may disagree merely because one of them received a push later."""
 
 EXPORT_DISPUTE_DELAY: Final = 4.0
-"""The delay on a side where tombstones are enabled instances.
-
-This must be well above the 1.5 seconds that a Nacos cluster takes to replicate and push a removal. Otherwise,
-an ordinary shutdown could cause a tombstone, which would list the instance again.
-"""
+"""The delay on the remote side, where a Nacos cluster takes 1.5 seconds to replicate and push a removal."""
 
 
 class Corrections:
@@ -46,18 +46,17 @@ class Corrections:
 
     Args:
         origin: The origin of the copies.
-        shows_disabled: Whether the target lists disabled instances. Nacos does not, so a tombstone there is
-            enabled, and callers that ignore weights treat it like the stale copy that it is listed next to.
+        delay: Seconds for which the replicas may disagree before one of them corrects or follows the other.
 
     Attributes:
         due_at: When to call :meth:`apply` again, even if nothing changes.
     """
 
-    __slots__ = ("_disputed", "_learned", "_origin", "_selected", "_shows_disabled", "_tombstones", "due_at")
+    __slots__ = ("_delay", "_disputed", "_learned", "_origin", "_selected", "_tombstones", "due_at")
 
-    def __init__(self, origin: str, *, shows_disabled: bool) -> None:
+    def __init__(self, origin: str, *, delay: float) -> None:
         self.due_at: float | None = None
-        self._origin, self._shows_disabled = origin, shows_disabled
+        self._origin, self._delay = origin, delay
         self._disputed: dict[InstanceKey, float] = {}
         self._learned: dict[InstanceKey, Instance | None] = {}  # None withdraws the copy.
         self._selected: tuple[InstanceKey, ...] = ()  # Only the keys are stored, which saves memory.
@@ -120,7 +119,7 @@ class Corrections:
         # Wait before marking a new stray, because its replica may just be slower to receive a push.
         unmarked = [key for key in strays if key not in self._tombstones]
         for key in self._await(unmarked, now):
-            self._tombstones[key] = self._make_tombstone(strays[key])
+            self._tombstones[key] = _make_tombstone(strays[key])
 
     def _correct(self, selected: Copies) -> Copies:
         if not self._learned:
@@ -130,21 +129,16 @@ class Corrections:
 
     def _await(self, keys: list[InstanceKey], now: float) -> list[InstanceKey]:
         """Track the disputed copies, and return those that have been disputed for long enough."""
-        delay = DISPUTE_DELAY if self._shows_disabled else EXPORT_DISPUTE_DELAY
         # An ongoing dispute keeps its original deadline. If a dispute ends and recurs, the delay restarts.
-        deadlines = {key: self._disputed.get(key, now + delay) for key in keys}
+        deadlines = {key: self._disputed.get(key, now + self._delay) for key in keys}
         self._disputed = {key: deadline for key, deadline in deadlines.items() if deadline > now}
         self.due_at = min(self._disputed.values(), default=None)
         return [key for key in keys if key not in self._disputed]
 
-    def _make_tombstone(self, stray: Instance) -> Instance:
-        return msgspec.structs.replace(
-            stray,
-            key=copy_key(stray),
-            weight=0.0,
-            enabled=not self._shows_disabled,
-            metadata=stray.metadata | {TOMBSTONE_KEY: "true"},
-        )
+
+def _make_tombstone(stray: Instance) -> Instance:
+    metadata = stray.metadata | {TOMBSTONE_KEY: "true"}
+    return msgspec.structs.replace(stray, key=copy_key(stray), weight=0.0, enabled=False, metadata=metadata)
 
 
 def _adopt(copy: Instance, versions: list[Instance]) -> Instance:

@@ -22,10 +22,9 @@ from rollbook_bridge.services.drain_acks import HeldAcks
 from rollbook_bridge.services.edit_expiry import EditExpiry
 from rollbook_bridge.services.leftover_edits import report_leftover_edits
 from rollbook_bridge.services.local_sessions import LocalSide, find_invalid_value
-from rollbook_bridge.services.remote_connection_pool import RemoteSide, decode_instance
+from rollbook_bridge.services.remote_connection_pool import RemoteSide
 from rollbook_bridge.status import Planned, Skipped
 from rollbook_common.nacos_client.copy_marks import NACOS_METADATA_LIMIT, is_native, measure_metadata
-from rollbook_common.nacos_client.instance_catalog import list_all_instances
 from rollbook_common.program.pacing import Pacer
 
 if TYPE_CHECKING:
@@ -124,13 +123,9 @@ class ServiceSync:
     async def _list_omitted_imports(self, service: BridgedService) -> list[Planned]:
         key, listed = service.key, {i.key: i for i in service.remote.instances}
         reasons = {i.key: "it has no port" for i in listed.values() if i.port == NO_PORT}
-        remote_key = key._replace(namespace=self._settings.namespace_map[key.namespace])
-        # Subscriptions omit offline instances, so fetch the full list. Ignore errors, because the bridge does
-        # not otherwise need access to that list.
-        with contextlib.suppress(Problem):
-            for instance in map(decode_instance, await list_all_instances(self._server.api, remote_key)):
-                if not instance.enabled and instance.key not in listed and is_native(instance):
-                    reasons[instance.key] = "it is offline on the remote side"
+        for instance in await service.read_disabled_instances(self._server.api):
+            if instance.key not in listed and is_native(instance):
+                reasons[instance.key] = "it is offline on the remote side"
         return [Planned(KIND, "import", f"{key} {name}", "skip", reason) for name, reason in reasons.items()]
 
     def _plan_service(self, service: BridgedService) -> Iterator[Planned]:
@@ -286,12 +281,17 @@ class ServiceSync:
             can_import = self._is_importing and service.is_read
             if can_import and service.import_copies(can_repair=can_repair and not self._local.read_error):
                 self._observe_lag(key, "import")
+        # A replica that cannot read Rollbook looks for tombstones. It does not have to poll, because a new
+        # tombstone causes a push, even though the pushed list omits it.
+        disabled = []
+        if self._local.read_error and is_connected and service.exports.copies:
+            disabled = await service.read_disabled_instances(self._server.api)
         # Acknowledgments that arrive during the export belong to a later list, and wait for the next one.
         acks = self._acks.list_held(key)
         if self._is_exporting and (is_connected or service.is_exported):
             local = self._local.get_instances(key) if self._is_local_usable else ()
             can_repair = can_repair and is_connected and self._is_local_usable
-            if await service.export_copies(local, can_repair=can_repair):
+            if await service.export_copies(local, disabled, can_repair=can_repair):
                 self._observe_lag(key, "export")
             if not service.read_problem:
                 copies, listed = service.exports.copies, service.remote.instances

@@ -17,6 +17,8 @@ MAX_METADATA_LENGTH = 1024
 MAX_MESSAGE_BYTES = 10 * 2**20
 EDIT_LIFETIME = 60
 UNHEALTHY_AFTER, REMOVE_AFTER = 15, 30
+ORPHAN_LIFETIME = 180
+"""Seconds for which the other nodes keep a dead node's clients (``nacos.naming.client.expired.time``)."""
 
 _DEFAULTS = {
     "weight": 1.0,
@@ -51,6 +53,7 @@ class FakeNaming:
         self.only_adds = False
         self.largest_replication = 0
         self.edit_timers, self._heartbeats, self._singles = {}, {}, {}
+        self._orphaned_at = {}
         self._skipped_seconds = 0
         self._replicated_sizes = {}
         self._clock = itertools.count(1)
@@ -74,12 +77,20 @@ class FakeNaming:
             if service in connection.subscriptions:
                 connection.push("NotifySubscriberRequest", serviceInfo=self._describe_service(service))
 
+    def kill_node(self, connections):
+        """Break the connections of a node that dies. Their instances stay registered on the other nodes."""
+        for connection in connections:
+            self._orphaned_at[connection] = self._read_time()
+            connection.transport.abort()
+
     def remove_instances_of(self, client):
+        if client in self._orphaned_at:
+            return
         for service in self.batches:
             self._deregister(service, client)
 
     def pass_time(self, seconds):
-        """Skip ahead, and run the periodic tasks that expire edits and the instances of 1.x clients."""
+        """Skip ahead, and run the periodic tasks that expire edits, 1.x clients, and orphaned clients."""
         self._skipped_seconds += seconds
         now = self._read_time()
         for (service, client), heard_at in list(self._heartbeats.items()):
@@ -88,6 +99,10 @@ class FakeNaming:
             elif now - heard_at > UNHEALTHY_AFTER:
                 self.batches[service][client][0]["healthy"] = False
                 self.push_service(service)
+        for client, orphaned_at in list(self._orphaned_at.items()):
+            if now - orphaned_at > ORPHAN_LIFETIME:
+                del self._orphaned_at[client]
+                self.remove_instances_of(client)
         for address, started_at in list(self.edit_timers.items()):
             if now - started_at > EDIT_LIFETIME:
                 del self.edit_timers[address], self.edits[address]  # Nacos does not push this change

@@ -143,6 +143,11 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         hosts = self.list_private_hosts(key, query, machine)
         return _encode(self._wrap_hosts(key, query, hosts, protected=False)) if hosts else None
 
+    def digest_disabled_instances(self, key: ServiceKey) -> int:
+        service = self._registry.catalog.get_service(key)
+        instances = service.instances.values() if service else ()
+        return hash(frozenset(i.key for i in instances if not i.enabled))
+
     def select_shown(self, key: ServiceKey, query: ServiceInfoQuery) -> tuple[list[Instance], bool]:
         """Return the instances as callers see them, and whether the protection threshold has been reached."""
         service = self._registry.catalog.get_service(key)

@@ -10,7 +10,12 @@ import pytest
 
 from rollbook.model import Instance
 from rollbook_bridge.services.copy_rules import RemoteList
-from rollbook_bridge.services.replica_corrections import EXPORT_DISPUTE_DELAY, TOMBSTONE_KEY, Corrections
+from rollbook_bridge.services.replica_corrections import (
+    DISPUTE_DELAY,
+    EXPORT_DISPUTE_DELAY,
+    TOMBSTONE_KEY,
+    Corrections,
+)
 
 SIDES = ("rollbook", "nacos")
 STATES = {
@@ -33,8 +38,8 @@ class CorrectingBridge:
         self.scenario, self.cut_off_from = scenario, None
         self.local, self.remote = [], RemoteList()
         self.copies = {side: {} for side in SIDES}
-        self.imports = Corrections("nacos", shows_disabled=True)
-        self.exports = Corrections("rollbook", shows_disabled=False)
+        self.imports = Corrections("nacos", delay=DISPUTE_DELAY)
+        self.exports = Corrections("rollbook", delay=EXPORT_DISPUTE_DELAY)
         self.steps = [self.read_rollbook, self.read_nacos, self.write_rollbook, self.write_nacos]
 
     def cut_off(self, side):
@@ -61,7 +66,9 @@ class CorrectingBridge:
 
     def write_nacos(self):
         selected = self.remote.select_exports(self.local, name="rollbook")
-        self._write("nacos", self.exports, selected, self.remote.instances)
+        disabled = [i for r in self.scenario.replicas for i in r.copies["nacos"].values() if not i.enabled]
+        listed = [*self.remote.instances, *(disabled if self.cut_off_from else ())]
+        self._write("nacos", self.exports, selected, listed)
 
     def _write(self, side, corrections, selected, target):
         if self.cut_off_from != side:
@@ -157,7 +164,7 @@ def test_replicas_that_are_all_cut_off_keep_the_instance_even_if_they_disagree(s
 
 
 @pytest.mark.parametrize(("source", "target"), [SIDES, SIDES[::-1]])
-def test_a_tombstone_waits_for_late_pushes_and_has_a_weight_of_zero(source, target):
+def test_a_tombstone_waits_for_late_pushes_and_receives_no_traffic(source, target):
     scenario = BridgeScenario(2)
     scenario.native[source] = STATES["registered"]
     scenario.settle()
@@ -173,7 +180,7 @@ def test_a_tombstone_waits_for_late_pushes_and_has_a_weight_of_zero(source, targ
     for step in replica.steps:
         step()
     (tombstone,) = replica.copies[target].values()
-    assert (tombstone.weight, tombstone.metadata[TOMBSTONE_KEY]) == (0, "true")
+    assert (tombstone.enabled, tombstone.weight, tombstone.metadata[TOMBSTONE_KEY]) == (False, 0, "true")
 
 
 @pytest.mark.parametrize(("source", "target"), [SIDES, SIDES[::-1]])

@@ -108,5 +108,8 @@ class GrpcPushEncoder:
         else:
             push = FullListFrame(message)
         push.digest = digest_encoded_list(data)
+        if self._query.is_for_bridge:
+            # A bridge looks for disabled instances after a push, so notify it of them, as Nacos does.
+            push.digest ^= self._service_info_cache.digest_disabled_instances(key)
         yield
         return push
