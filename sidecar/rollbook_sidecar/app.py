@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook import Client
+from rollbook import Client, __version__
 from rollbook.errors import Problem
 from rollbook.model.identifiers import is_loopback_host, make_service_key
 from rollbook.net.outage_causes import OutageCauses
@@ -79,6 +79,7 @@ class Sidecar:
         check_time = settings.check_failures * settings.check_interval + settings.check_timeout
         started_at = time.monotonic()
         self.client._describe_client(  # noqa: SLF001  # internal to Rollbook
+            version=__version__,
             pod=settings.owner,
             reloads=str(bool(settings.configs_reload)).lower(),
             checks=str(has_check).lower(),

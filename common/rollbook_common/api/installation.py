@@ -56,6 +56,21 @@ class BackupStatus(msgspec.Struct, kw_only=True, frozen=True):
     kept: list[str] = []
 
 
+class SidecarCounts(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
+    """The sidecars that are connected to one replica.
+
+    Attributes:
+        versions: The number of sidecars that run each of the 20 most common versions.
+        unknown_version: The number of other sidecars, such as older ones that report no version.
+        unidentified: The number of clients that do not say whether they are a sidecar. The oldest sidecars
+            cannot be distinguished from the SDK of their time.
+    """
+
+    versions: dict[str, int] = {}
+    unknown_version: int = 0
+    unidentified: int = 0
+
+
 class InstallationReport(msgspec.Struct, kw_only=True):
     """The state of an installation, as seen by one replica.
 
@@ -74,6 +89,7 @@ class InstallationReport(msgspec.Struct, kw_only=True):
             if the replica did not drop it, and null if the replica did not respond.
         snapshot_copy_failure: Why the last attempt to copy the snapshot to its Secret failed, or an empty
             string.
+        sidecars: The sidecars of each replica, by ordinal. A value is null if the replica did not respond.
     """
 
     security: list[SecurityCheck]
@@ -86,3 +102,4 @@ class InstallationReport(msgspec.Struct, kw_only=True):
     max_config_bytes: int = 0
     notification_failures: dict[int, str | None] = {}
     snapshot_copy_failure: str = ""
+    sidecars: dict[int, SidecarCounts | None] = {}

@@ -54,6 +54,7 @@ def make_replication(
         describe_nacos_clients=parts.describe_nacos_clients,
         describe_usage=parts.usage.describe_usage,
         get_notification_failure=parts.get_notification_failure,
+        count_sidecars=parts.sessions.count_sidecars,
         list_rejections=parts.api.metrics.rejections.list_rejections,
         assign_health_checks=parts.instance_checks.assign_health_checks,
         read_store_position=lambda: read_position(parts),

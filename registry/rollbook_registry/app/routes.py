@@ -93,6 +93,7 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
             max_config_bytes=parts.settings.max_config_bytes,
             replication=replication,
             snapshot_copy=parts.snapshot_copy,
+            count_sidecars=parts.sessions.count_sidecars,
             get_notification_failure=parts.get_notification_failure
             if parts.settings.notify_url_file
             else None,

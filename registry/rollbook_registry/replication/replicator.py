@@ -20,6 +20,7 @@ from prometheus_client.registry import Collector
 from rollbook.errors import Problem
 from rollbook.model.config_responses import PodDeliveries
 from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
+from rollbook_common.api.installation import SidecarCounts
 from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_common.program.log_throttle import LogThrottle
@@ -44,6 +45,7 @@ from rollbook_registry.replication.core.messages import (
     Refusal,
     RejectionsRequest,
     ReplicaRank,
+    SidecarsRequest,
     StoreReport,
     SubscribersRequest,
     UsageRequest,
@@ -141,6 +143,7 @@ class Replication:
         describe_usage: Callable[[UsageQuestion], UsageReport],
         list_rejections: Callable[[], list[Rejection]],
         get_notification_failure: Callable[[], str],
+        count_sidecars: Callable[[], SidecarCounts],
         assign_health_checks: Callable[[Callable[[EntryRef], bool]], None],
         read_store_position: Callable[[], StorePosition | None],
         availability: Availability,
@@ -190,6 +193,7 @@ class Replication:
         queries.describe_usage = describe_usage
         queries.list_rejections = list_rejections
         queries.get_notification_failure = get_notification_failure
+        queries.count_sidecars = count_sidecars
         self._event_counter = StaticCounter(
             "rollbook_cluster_turns",
             "Replication events, by event name",
@@ -510,6 +514,11 @@ class Replication:
         """Ask the other replicas why notifications fail. ``None`` means that a replica timed out."""
         reports = await self._ask_replicas(lambda n: NotifierRequest(n=n), timeout)
         return {o: report if isinstance(report, str) else None for o, report in reports.items()}
+
+    async def ask_sidecars(self, *, timeout: float) -> dict[int, SidecarCounts | None]:
+        """Ask the other replicas to count their sidecars. ``None`` means that a replica timed out."""
+        reports = await self._ask_replicas(lambda n: SidecarsRequest(n=n), timeout)
+        return {o: report if isinstance(report, SidecarCounts) else None for o, report in reports.items()}
 
     async def _ask_replicas(
         self, make_request: Callable[[int], Question], timeout: float

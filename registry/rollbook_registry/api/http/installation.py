@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_common.api.installation import BackupStatus
+    from rollbook_common.api.installation import BackupStatus, SidecarCounts
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
@@ -53,12 +53,14 @@ class InstallationApi:
         max_config_bytes: int,
         replication: Replication | None,
         snapshot_copy: SnapshotCopy | None,
+        count_sidecars: Callable[[], SidecarCounts],
         get_notification_failure: Callable[[], str] | None,
     ) -> None:
         self._max_config_bytes = max_config_bytes if configs.enabled else 0
         self._replication = replication
         self._get_notification_failure = get_notification_failure
         self._snapshot_copy = snapshot_copy
+        self._count_sidecars = count_sidecars
         self._imports = imports
         self._fetch_backups = fetch_backups
         self._catalog = configs.catalog
@@ -97,6 +99,11 @@ class InstallationApi:
             max_config_bytes=self._max_config_bytes,
             snapshot_copy_failure=self._snapshot_copy.failure if self._snapshot_copy else "",
             notification_failures=await self._collect_notification_failures(is_privileged=is_privileged),
+            sidecars=await collect_reports(
+                self._replication,
+                lambda others: others.ask_sidecars(timeout=REPLICA_TIMEOUT),
+                self._count_sidecars,
+            ),
         )
         return make_json_response(report)
 

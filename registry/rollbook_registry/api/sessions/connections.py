@@ -30,6 +30,7 @@ from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
 from rollbook_registry.api.sessions.core.client_description import (
     UNDESCRIBED,
     ClientDescription,
+    count_sidecars,
     read_description,
 )
 from rollbook_registry.api.sessions.core.config_subscriptions import ConfigFrames, ConfigServices
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.api.installation import SidecarCounts
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
@@ -342,6 +344,11 @@ class SessionServer:
 
     def list_connections(self) -> list[SessionConnection]:
         return list(self._connections)
+
+    def count_sidecars(self) -> SidecarCounts:
+        return count_sidecars(
+            connection.description for connection in self._connections if connection.is_caller
+        )
 
     def __len__(self) -> int:
         return len(self._connections)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.installation import SidecarCounts
 from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport
@@ -34,6 +35,8 @@ from rollbook_registry.replication.core.messages import (
     PodHealthRequest,
     RejectionsAnswer,
     RejectionsRequest,
+    SidecarsAnswer,
+    SidecarsRequest,
     SubscribersAnswer,
     SubscribersRequest,
     UsageAnswer,
@@ -54,6 +57,7 @@ Question = (
     | PodHealthRequest
     | RejectionsRequest
     | NotifierRequest
+    | SidecarsRequest
     | NacosClientsRequest
     | UsageRequest
 )
@@ -65,6 +69,7 @@ Answer = (
     | PodHealthAnswer
     | RejectionsAnswer
     | NotifierAnswer
+    | SidecarsAnswer
     | NacosClientsAnswer
     | UsageAnswer
 )
@@ -77,6 +82,7 @@ Report = (
     | RejectionReport
     | NacosClientReport
     | UsageReport
+    | SidecarCounts
     | str
 )
 
@@ -119,6 +125,7 @@ class ClientQueries:
         self.describe_usage: Callable[[UsageQuestion], UsageReport] = lambda _: UsageReport()
         self.list_rejections: Callable[[], list[Rejection]] = list
         self.get_notification_failure: Callable[[], str] = str
+        self.count_sidecars: Callable[[], SidecarCounts] = SidecarCounts
 
     def start_query(
         self,
@@ -144,7 +151,7 @@ class ClientQueries:
     def end_query(self, query: ClientQuery) -> None:
         self._queries.pop(query.number, None)
 
-    def handle_request(self, peer: ReplicaPeer, request: Question, now: float) -> None:
+    def handle_request(self, peer: ReplicaPeer, request: Question, now: float) -> None:  # noqa: C901  # one case per query
         answer: Answer
         match request:
             case ConfigClientsRequest(n=n, limit=limit):
@@ -165,6 +172,8 @@ class ClientQueries:
                 answer = UsageAnswer(n=n, report=self.describe_usage(question))
             case NotifierRequest(n=n):
                 answer = NotifierAnswer(n=n, report=self.get_notification_failure())
+            case SidecarsRequest(n=n):
+                answer = SidecarsAnswer(n=n, report=self.count_sidecars())
             case RejectionsRequest(n=n):
                 answer = RejectionsAnswer(n=n, report=RejectionReport(rejections=self.list_rejections()))
         self._outbox.route_to(peer.ordinal, answer, now)

@@ -51,6 +51,8 @@ from rollbook_registry.replication.core.messages import (
     RelayedMessage,
     RemovalRequest,
     ReplicaRank,
+    SidecarsAnswer,
+    SidecarsRequest,
     SubscribersAnswer,
     SubscribersRequest,
     UsageAnswer,
@@ -241,6 +243,7 @@ class DistroProtocol:
                 | PodHealthRequest()
                 | RejectionsRequest()
                 | NotifierRequest()
+                | SidecarsRequest()
                 | NacosClientsRequest()
                 | UsageRequest()
             ):
@@ -253,6 +256,7 @@ class DistroProtocol:
                 | PodHealthAnswer()
                 | RejectionsAnswer()
                 | NotifierAnswer()
+                | SidecarsAnswer()
                 | NacosClientsAnswer()
                 | UsageAnswer()
             ):

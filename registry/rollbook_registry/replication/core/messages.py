@@ -18,6 +18,7 @@ from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.api.encryption import NO_KEY
+from rollbook_common.api.installation import SidecarCounts
 from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport
@@ -380,6 +381,17 @@ class NotifierAnswer(PeerMessage, frozen=True, kw_only=True, tag="notifierreport
     report: str
 
 
+class SidecarsRequest(PeerMessage, frozen=True, kw_only=True, tag="sidecars"):
+    """Asks how many sidecars of each version are connected to the receiver."""
+
+    n: int
+
+
+class SidecarsAnswer(PeerMessage, frozen=True, kw_only=True, tag="sidecarsreport"):
+    n: int
+    report: SidecarCounts
+
+
 class ChangeAuthor(PeerMessage, frozen=True, kw_only=True, tag="author"):
     """Names the author of a change that was made through the sender. It is sent only once."""
 
@@ -457,6 +469,8 @@ AnyPeerMessage = (
     | RejectionsAnswer
     | NotifierRequest
     | NotifierAnswer
+    | SidecarsRequest
+    | SidecarsAnswer
     | OutageUpdate
     | ChangeAuthor
     | SubscribersRequest

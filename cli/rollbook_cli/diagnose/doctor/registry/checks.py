@@ -21,6 +21,7 @@ from rollbook_cli.diagnose.doctor.registry.configs import (
 )
 from rollbook_cli.diagnose.doctor.registry.installation import (
     check_config_space,
+    check_connected_sidecars,
     check_etcd_quorum,
     check_notifications,
     check_security,
@@ -111,6 +112,7 @@ async def _check_installation(api: ApiClient) -> tuple[InstallationReport, list[
     found += check_config_space(report.config_bytes, report.max_config_bytes)
     found += check_snapshot_copy(report.snapshot_copy_failure)
     found += check_notifications(report.notification_failures)
+    found += check_connected_sidecars(report.sidecars)
     return report, [Finding(*fields) for fields in (*found, *check_security(report.security))]
 
 

@@ -1,7 +1,8 @@
-"""The checks of ``rollbook doctor`` for security gaps, replicas, etcd's quorum, space, and notifications."""
+"""The checks of ``rollbook doctor`` for security gaps, replicas, etcd, space, notifications, and sidecars."""
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook_common.program.wording import format_count
@@ -11,7 +12,7 @@ if TYPE_CHECKING:
 
     from rollbook_cli.diagnose.doctor.findings import ClusterFinding
     from rollbook_common.api.cluster_view import MemberView
-    from rollbook_common.api.installation import EtcdQuorum, SecurityCheck
+    from rollbook_common.api.installation import EtcdQuorum, SecurityCheck, SidecarCounts
 
 CONFIG_SPACE_WARNING_SHARE: Final = 0.8
 
@@ -100,3 +101,19 @@ def check_notifications(failures: Mapping[int, str | None]) -> Iterator[ClusterF
                 "warning remains until the replica delivers a notification."
             )
             yield "warning", "notifications", f"replica {ordinal} dropped a notification: {reason}", advice
+
+
+def check_connected_sidecars(replicas: Mapping[int, SidecarCounts | None]) -> Iterator[ClusterFinding]:
+    """Count the sidecars by version. An older sidecar is not a problem, so it causes no warning."""
+    subject, reports = "connected sidecars", [report for report in replicas.values() if report is not None]
+    versions = sum((Counter(report.versions) for report in reports), Counter[str]())
+    parts = [f"{count} running {version}" for version, count in versions.most_common()]
+    if unknown := sum(report.unknown_version for report in reports):
+        parts.append(f"{unknown} without a known version")
+    if unidentified := sum(report.unidentified for report in reports):
+        parts.append(f"{format_count(unidentified, 'older client')} that may be a sidecar or an SDK")
+    if parts:
+        yield "ok", subject, ", ".join(parts), ""
+    if silent := ", ".join(str(ordinal) for ordinal, report in sorted(replicas.items()) if report is None):
+        advice = "Check that they are running and have been upgraded."
+        yield "warning", subject, f"could not be checked on these replicas: {silent}", advice

@@ -3,28 +3,35 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import parse_qsl
 
+from rollbook_common.api.installation import SidecarCounts
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.configs.core.gray_release_matching import make_client_id, read_start_time
 from rollbook_registry.configs.core.listener import ClientProcess
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from rollbook_registry.auth.core.identity import ClientIdentity
 
 MAX_CHECK_TIME: Final = 600.0
 """Limits how long one client can prolong each step of a rollout."""
 _MAX_ADDRESS_LENGTH: Final = 64
+_VERSION: Final = re.compile(r"[0-9][0-9A-Za-z.+!_-]{0,31}")
+_MAX_COUNTED_VERSIONS: Final = 20
 
 
 class ClientDescription(NamedTuple):
-    """``id`` is the result of `make_client_id`."""
+    """``id`` is the result of `make_client_id`. ``version`` is empty if it is missing or malformed."""
 
     id: str = ""
     is_application: bool = True
     process: ClientProcess = ClientProcess()
     started_at: float = 0.0
+    version: str = ""
 
 
 UNDESCRIBED: Final = ClientDescription()
@@ -41,12 +48,30 @@ def read_description(header: str, identity: ClientIdentity, now: float) -> Clien
         ip=fields.get("ip", "")[:_MAX_ADDRESS_LENGTH],
         is_older_sdk=fields.get("parse_errors") != "true" and "reloads" not in fields,
     )
+    version = fields.get("version", "")
     return ClientDescription(
         id=make_client_id(pod_uid, fields.get("process", "")),
         is_application=identity.role is not Role.BRIDGE and fields.get("application") != "false",
         process=process,
         started_at=read_start_time(fields.get("uptime", ""), now),
+        version=version if _VERSION.fullmatch(version) else "",
     )
+
+
+def count_sidecars(clients: Iterable[ClientDescription]) -> SidecarCounts:
+    versions: Counter[str] = Counter()
+    sidecars = unidentified = 0
+    for client in clients:
+        if client.process.reloads is not None:  # Only sidecars send this field.
+            sidecars += 1
+            versions[client.version] += 1
+        elif client.process.is_older_sdk:
+            unidentified += 1
+    # Clients choose their versions, so the number of distinct versions must be limited.
+    del versions[""]
+    common = dict(versions.most_common(_MAX_COUNTED_VERSIONS))
+    unknown = sidecars - sum(common.values())
+    return SidecarCounts(versions=common, unknown_version=unknown, unidentified=unidentified)
 
 
 def _read_seconds(text: str) -> float:
