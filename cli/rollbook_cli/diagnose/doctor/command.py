@@ -135,9 +135,8 @@ def compare_versions(versions: dict[str, str]) -> Finding:
         return Finding("ok", "versions", f"all components are running {newest}")
     detail = ", ".join(f"{part} is running {version}" for part, version in older.items())
     advice = (
-        "Adjacent versions are compatible, but older components may lack features. Use `helm upgrade` for "
-        "the registry and operator, recreate pods to upgrade their sidecars, and reinstall the CLI from a "
-        "newer checkout or release wheel."
+        "Use `helm upgrade` if the registry or another part of the chart is behind. An older sidecar or CLI "
+        "needs an upgrade only for new features; see docs/guides/upgrading.md."
     )
     return Finding("warning", "versions", f"the newest version is {newest}, but {detail}", advice)
 

@@ -256,8 +256,8 @@ def check_sidecar_images(image: str, pods: list[dict[str, Any]]) -> ClusterFindi
         for other, count in Counter(images.values()).most_common()
     )
     names = ", ".join(others[:MAX_NAMED_PODS]) + (", ..." if len(others) > MAX_NAMED_PODS else "")
-    advice = f"Use `kubectl rollout restart` to update the sidecars to {image}. Outdated pods: {names}"
-    return "warning", "sidecars", counts, advice
+    advice = f"To give these pods the features and fixes of {image}, use `kubectl rollout restart`: {names}"
+    return "ok", "sidecars", counts, advice
 
 
 async def _check_config_files(kube: KubeApi) -> ClusterFinding:

@@ -275,6 +275,7 @@ async def test_expiring_webhook_certificates_and_old_sidecars_are_found(cluster,
     certificate = found["certificate of webhook w"]
     assert (certificate["level"], certificate["detail"]) == ("warning", "expires in 9 days")
     assert found["sidecars"]["detail"] == "1 pod running rollbook:2, 1 pod running rollbook:1"
+    assert found["sidecars"]["level"] == "ok"
     assert found["sidecars"]["advice"].endswith("shop/b")
 
 
