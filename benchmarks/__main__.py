@@ -41,7 +41,7 @@ SUBJECTS: Final = {
     "nacos": ("nacos_http", "nacos_udp", "nacos_grpc", "nacos_configs", "bridge"),
     "sdk": ("balancing", "queues", "deltas"),
     "sidecar": ("sidecar_lookups", "sidecar_life", "drains", "proxy", "xds", "dns_queries", "nacos_relay"),
-    "cluster": ("cluster_detection", "pods", "rollout", "endpoint_slices"),
+    "cluster": ("cluster_detection", "sidecar_memory", "pods", "rollout", "endpoint_slices"),
     "capacity": ("capacity_sqlite", "capacity_etcd", "capacity_sidecar", "capacity_operator"),
 }
 """The names of the benchmarks in each package."""

@@ -10,9 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import os
-import secrets
-import shutil
 import time
 from functools import partial
 from pathlib import Path
@@ -20,7 +17,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
 
-from benchmarks.harness.process import Skipped
+from benchmarks.cluster.installed_chart import (
+    Json,
+    find_installed_image,
+    make_container,
+    random_namespace,
+    run_kubectl,
+)
 from benchmarks.harness.report import Result, Row, Spread
 
 if TYPE_CHECKING:
@@ -38,63 +41,6 @@ WRITES: Final = 10
 TIMEOUT: Final = 90.0
 LOGGER_SCRIPT: Final = Path(__file__).with_name("list_logger.py")
 
-Json = dict[str, Any]
-
-
-async def _kubectl(*arguments: str, stdin: str = "") -> str:
-    process = await asyncio.create_subprocess_exec(
-        "kubectl",
-        *arguments,
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    out, problem = await process.communicate(stdin.encode())
-    if process.returncode:
-        raise RuntimeError(f"kubectl {' '.join(arguments)}: {problem.decode().strip()}")
-    return out.decode()
-
-
-async def _image() -> str:
-    """Return the installed Rollbook image, which suits test pods because it includes Python.
-
-    Raises:
-        Skipped: No cluster with a running Rollbook installation is available.
-    """
-    if not os.environ.get("KUBECONFIG"):
-        raise Skipped('KUBECONFIG is not set; `make cluster`, then `eval "$(python -m clusters env)"`')
-    if shutil.which("kubectl") is None:
-        raise Skipped("kubectl is not installed")
-    try:
-        found = await _kubectl(
-            "get",
-            "deployments",
-            "-A",
-            "-l",
-            "app.kubernetes.io/name=rollbook",
-            "-o",
-            "json",
-            "--request-timeout=5s",
-        )
-    except RuntimeError as error:
-        raise Skipped(f"the cluster in KUBECONFIG is unreachable: {error}") from None
-    deployments = json.loads(found)["items"]
-    waiting = [d["metadata"]["name"] for d in deployments if not d["status"].get("availableReplicas")]
-    if not deployments or waiting:
-        raise Skipped(f"not available in the cluster: {', '.join(waiting) or 'Rollbook'}")
-    image: str = deployments[0]["spec"]["template"]["spec"]["containers"][0]["image"]
-    return image
-
-
-def _container(image: str, *command: str) -> Json:
-    return {
-        "name": "main",
-        "image": image,
-        "imagePullPolicy": "IfNotPresent",
-        "command": list(command),
-        "resources": {"requests": {"cpu": "10m", "memory": "32Mi"}},
-    }
-
 
 def _caller(image: str) -> Json:
     annotations = {"rollbook.io/inject": "true", "rollbook.io/subscribe": SERVICE}
@@ -104,14 +50,14 @@ def _caller(image: str) -> Json:
         "metadata": {"name": "caller", "annotations": annotations},
         "spec": {
             "enableServiceLinks": False,
-            "containers": [_container(image, "python", "-c", LOGGER_SCRIPT.read_text(), SERVICE)],
+            "containers": [make_container(image, "python", "-c", LOGGER_SCRIPT.read_text(), SERVICE)],
         },
     }
 
 
 def _deployment(image: str) -> Json:
     labels = {"app": SERVICE}
-    container = _container(image, "python", "-m", "http.server", "8080", "--directory", "/tmp")
+    container = make_container(image, "python", "-m", "http.server", "8080", "--directory", "/tmp")
     container["ports"] = [{"containerPort": 8080}]
     container["readinessProbe"] = {"httpGet": {"path": "/", "port": 8080}, "periodSeconds": 1}
     return {
@@ -193,16 +139,6 @@ class PodTimestamps:
 
 
 @contextlib.asynccontextmanager
-async def _namespace() -> AsyncIterator[str]:
-    name = f"rollbook-bench-{secrets.token_hex(3)}"
-    await _kubectl("create", "namespace", name)
-    try:
-        yield name
-    finally:
-        await _kubectl("delete", "namespace", name, "--wait=false")
-
-
-@contextlib.asynccontextmanager
 async def _stream_kubectl(*arguments: str) -> AsyncIterator[asyncio.StreamReader]:
     """Run kubectl for the duration of the block, and yield its output stream."""
     process = await asyncio.create_subprocess_exec(
@@ -245,14 +181,14 @@ async def _read_caller_log(lines: asyncio.StreamReader, times: PodTimestamps) ->
 
 async def run(options: Options) -> Result:
     del options  # the number of rounds is fixed
-    image = await _image()
+    image = await find_installed_image()
     times = PodTimestamps()
     deleted: dict[str, float] = {}
     written: dict[str, float] = {}
     async with contextlib.AsyncExitStack() as stack:
-        namespace = await stack.enter_async_context(_namespace())
-        await _kubectl("apply", "-n", namespace, "-f", "-", stdin=json.dumps(_caller(image)))
-        await _kubectl("wait", "-n", namespace, "pod/caller", "--for=condition=Ready", "--timeout=90s")
+        namespace = await stack.enter_async_context(random_namespace())
+        await run_kubectl("apply", "-n", namespace, "-f", "-", stdin=json.dumps(_caller(image)))
+        await run_kubectl("wait", "-n", namespace, "pod/caller", "--for=condition=Ready", "--timeout=90s")
         proxy = await stack.enter_async_context(_stream_kubectl("proxy", "--port=0"))
         port = int((await proxy.readline()).rsplit(b":", 1)[1])
         http = await stack.enter_async_context(aiohttp.ClientSession(read_bufsize=2**22))
@@ -262,7 +198,7 @@ async def run(options: Options) -> Result:
         )
         await stack.enter_async_context(_in_background(_watch(http, pods, times)))
         await stack.enter_async_context(_in_background(_read_caller_log(log, times)))
-        await _kubectl("apply", "-n", namespace, "-f", "-", stdin=json.dumps(_deployment(image)))
+        await run_kubectl("apply", "-n", namespace, "-f", "-", stdin=json.dumps(_deployment(image)))
         await times.until(lambda: len(times.present) >= REPLICAS, f"list of {REPLICAS} pods")
         for n in range(WRITES):
             mark = str(n)

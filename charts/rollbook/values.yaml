@@ -559,7 +559,7 @@ sidecar:
   resources:
     requests:
       cpu: 10m
-      memory: 64Mi
+      memory: 40Mi
     limits:
       memory: 256Mi
   # -- Settings for injected sidecars, such as `proxy-answer-timeout: 2m`. Each key is a `rollbook-sidecar` flag without the leading dashes: `proxy`, `proxy-*`, `outlier-*`, `check-*`, `max-*`, `log-*`, `strategy`, `prefer-zone`, `slow-start`, or `first-lookup-timeout`. A pod can override them with the `rollbook.io/sidecar-settings` annotation. Changes apply to new pods.

@@ -33,7 +33,7 @@ UNBOUNDED: Final = Decimal("Infinity")
 ZERO: Final = Decimal(0)
 
 # Fallbacks for when Kubernetes requires a value but none is configured.
-FALLBACK_REQUEST: Final = {"cpu": Decimal("0.01"), "memory": 64 * MEBI}
+FALLBACK_REQUEST: Final = {"cpu": Decimal("0.01"), "memory": 40 * MEBI}
 FALLBACK_LIMIT: Final = {"cpu": Decimal("0.2"), "memory": 256 * MEBI, "ephemeral-storage": 100 * MEBI}
 
 MIN_LIMIT: Final = {"cpu": Decimal("0.1"), "memory": 48 * MEBI}
