@@ -291,7 +291,7 @@ class ConfigCenter:
         return await select_paced(
             (config for config in deleted if config.key.gray == FORMAL),
             lambda config: self.access.can_read(identity, config.key.config) and wanted.matches(config),
-            sort_key=lambda config: -config.record.changed_at,
+            sort_key=lambda config: (-config.record.changed_at, config.key),
         )
 
     async def count_readable(self, identity: ClientIdentity) -> Counter[str]:

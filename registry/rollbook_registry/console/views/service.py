@@ -144,7 +144,7 @@ def build_service_view(
     settings = catalog.durable_records.subscriber_settings(key)
     shares = compute_request_shares(instances, settings, zone)
     found = [i for i in instances if wanted.matches_instance(catalog, i)]
-    found.sort(key=lambda i: (i.healthy, i.ip, i.port))
+    found.sort(key=lambda i: (i.healthy, i.ip, i.port, i.key))
     pages = paginate(len(found), page=page, size=INSTANCES_PER_PAGE)
     registered_at = _find_registration_times(events)
     rows = [

@@ -2,6 +2,9 @@
 
 Creating or updating a service or cluster stores service settings, which are durable records. This module also
 implements the Nacos endpoint for Prometheus service discovery.
+
+Every paged list is sorted, because a client can read each page from a different replica, and replicas store
+services and instances in the order in which they received them.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ from rollbook.model.records import (
     check_cluster_settings,
     validate_health_check,
 )
-from rollbook_common.program.pacing import select_paced
+from rollbook_common.program.pacing import run_paced, select_paced
+from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.http.services.prometheus_targets import TargetGroup, make_metadata_labels
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
@@ -309,7 +313,8 @@ class ServiceHandlers:
         group = identifiers.check_group(
             request.parameters.get_text("groupName") or DEFAULT_GROUP, "groupName"
         )
-        return [s.key.name for s in await self._find_readable_services(request) if s.key.group == group]
+        names = [s.key.name for s in await self._find_readable_services(request) if s.key.group == group]
+        return await run_paced(sort_in_steps(names))
 
     async def _find_readable_services(self, request: RequestContext) -> Iterable[Service]:
         can_read = self._access.authorize_listing(request.identity)
@@ -323,7 +328,9 @@ class ServiceHandlers:
         parameters, encode = request.parameters, request.codec.encode_large_result
         group, name = parameters.get_text("groupNameParam"), parameters.get_text("serviceNameParam")
         found = await select_paced(
-            await self._find_readable_services(request), lambda s: group in s.key.group and name in s.key.name
+            await self._find_readable_services(request),
+            lambda s: group in s.key.group and name in s.key.name,
+            sort_key=lambda s: s.key,
         )
         if parameters.get_boolean("withInstances", default=False):
             return await encode(map(self._describe_with_instances, found[parameters.get_page(20)]))
@@ -374,7 +381,11 @@ class ServiceHandlers:
         service = self._find_in_catalog(key)
         if cluster not in _cluster_names(service):
             raise NacosError(f"cluster {cluster} is not found!", status=404, code=NacosErrorCode.NOT_FOUND)
-        found = [i for i in service.instances.values() if (i.cluster or DEFAULT_CLUSTER) == cluster]
+        found = await select_paced(
+            service.instances.values(),
+            lambda i: (i.cluster or DEFAULT_CLUSTER) == cluster,
+            sort_key=lambda i: i.key,
+        )
         parameters.require_spring("pageNo")
         parameters.require_spring("pageSize")
         hosts = self._build_hosts(key, found[parameters.get_page(1)])
@@ -392,23 +403,25 @@ class ServiceHandlers:
         if "enabledOnly" in parameters:
             enabled = parameters.get_boolean("enabledOnly", default=True)
             found = [i for i in found if i.enabled == enabled]
+        found = await run_paced(sort_in_steps(found, lambda i: i.key))
         hosts = self._build_hosts(key, found[parameters.get_page(20)])
         return await request.codec.encode_large_result({"instances": hosts, "count": len(found)})
 
     def _build_hosts(self, key: ServiceKey, instances: list[Instance]) -> Iterator[HostInfo]:
         return (self._context.service_info_cache.build_host(key, i) for i in instances)
 
-    def list_subscribers(self, request: RequestContext) -> dict[str, Any]:
+    async def list_subscribers(self, request: RequestContext) -> dict[str, Any]:
         """List the distinct subscribers of all services whose names contain the requested name."""
         wanted, can_read = request.parameters.get_target_service(), self._access.make_filter(request.identity)
-        found = {
-            s._replace(client_id=""): None
+        distinct = {
+            s._replace(client_id="")
             for s in self._context.iter_subscriptions()
             if s.service.namespace == wanted.namespace
             and wanted.name in s.service.name
             and wanted.group in s.service.group
             and can_read(s.service)
         }
+        found = await run_paced(sort_in_steps(list(distinct)))
         return {
             "subscribers": [
                 {
@@ -421,7 +434,7 @@ class ServiceHandlers:
                     "serviceName": grouped_service_name(s.service),
                     "cluster": s.clusters,
                 }
-                for s in list(found)[request.parameters.get_page(1000)]
+                for s in found[request.parameters.get_page(1000)]
             ],
             "count": len(found),
         }

@@ -11,7 +11,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from rollbook.model.identifiers import DEFAULT_CLUSTER
-from rollbook_common.program.pacing import select_paced
+from rollbook_common.program.pacing import run_paced, select_paced
+from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.nacos.http.call_types import NacosCall
 from rollbook_registry.api.nacos.http.configs.pagination import make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
@@ -119,6 +120,7 @@ class ServiceHandlersV3(ServiceHandlers):
         found = await select_paced(
             await self._find_readable_services(request),
             lambda s: group in s.key.group and name in s.key.name and (keeps_empty or s.instances),
+            sort_key=lambda s: s.key,
         )
         items = map(self._summarize_service, found[page.items])
         if parameters.get_boolean("withInstances", default=False):
@@ -187,9 +189,8 @@ class ServiceHandlersV3(ServiceHandlers):
     async def list_subscribers_v3(self, request: RequestContext) -> web.Response:
         request.parameters.require_typed("serviceName")
         key, page = request.parameters.get_target_service(), read_page(request)
-        found = list(
-            {s.client_id: s for s in self._context.iter_subscriptions() if s.service == key}.values()
-        )
+        by_client = {s.client_id: s for s in self._context.iter_subscriptions() if s.service == key}
+        found = await run_paced(sort_in_steps(list(by_client.values())))
         service = {"namespaceId": key.namespace, "groupName": key.group, "serviceName": key.name}
         items = (
             service

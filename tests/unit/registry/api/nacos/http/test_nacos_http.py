@@ -1017,8 +1017,8 @@ async def test_catalog_counts_and_lists_disabled_instances(nacos):
     assert (await nacos.ok("GET", "/ns/catalog/services", **page, serviceNameParam="ord"))["count"] == 1
     assert (await nacos.ok("GET", "/ns/catalog/services", **page, groupNameParam="none"))["count"] == 0
     details = await nacos.ok("GET", "/ns/catalog/services", **page, withInstances="true")
-    assert [d["serviceName"] for d in details] == ["orders", "empty"]
-    assert details[0]["clusterMap"]["DEFAULT"]["hosts"][0]["ip"] == "10.0.0.1"
+    assert [d["serviceName"] for d in details] == ["empty", "orders"]
+    assert details[1]["clusterMap"]["DEFAULT"]["hosts"][0]["ip"] == "10.0.0.1"
     query = {"serviceName": "orders", "clusterName": "DEFAULT", **page}
     assert await nacos.ok("GET", "/ns/catalog/instances", **query) == {
         "list": [HOST | {"enabled": False}],
