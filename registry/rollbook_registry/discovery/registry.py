@@ -276,6 +276,7 @@ class Registry:
         client: str = "",
         interned: bool = False,  # noqa: FBT001, FBT002  # forwarding keywords would slow down the hot path
         reported_ip: str | None = None,
+        from_heartbeat: bool = False,  # noqa: FBT001, FBT002  # as above
     ) -> int:
         """Register an instance for a plain HTTP client, bypassing :meth:`apply` to avoid a closure."""
         try:
@@ -287,6 +288,7 @@ class Registry:
                 interned=interned,
                 registrant=client,
                 reported_ip=reported_ip,
+                from_heartbeat=from_heartbeat,
             )
             if self.catalog.groups.nacos_pods.by_address:
                 self.catalog.groups.nacos_pods.note_http_lease(client.rpartition(" ")[2], lease)

@@ -71,10 +71,12 @@ class HttpInstanceCommands:
         interned: bool = False,
         registrant: str = "",
         reported_ip: str | None = None,
+        from_heartbeat: bool = False,
     ) -> int:
         """Register an instance for a plain HTTP client, and return the term of its lease.
 
-        Pass ``interned=True`` if the entry's strings and metadata have already been interned.
+        Pass ``interned=True`` if the entry's strings and metadata have already been interned. A
+        registration that is ``from_heartbeat`` loses to a concurrent deregistration on another replica.
         """
         if entry.owner:
             self._pods.check_pod_not_ended(entry.owner, now)
@@ -84,11 +86,12 @@ class HttpInstanceCommands:
         ref = entry.ref
         follows_pod = ref.ip in self._groups.nacos_pods.by_address
         needs_merge = follows_pod or entry.namespace in self._entries.shared_networks.by_namespace
-        if id_ not in self._leases.by_id and group_key(ref) not in self._groups and not needs_merge:
+        is_new = id_ not in self._leases.by_id and group_key(ref) not in self._groups
+        if is_new and not needs_merge and not from_heartbeat:
             return self._single_entries.register_single_entry(id_, entry, ref, term, now, registrant)
         lease = self._leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=term, epoch=0, now=now)
         lease_entry = self._entries.register_entry(lease, entry, now, registrant, reported_ip)
-        lease_entry.term = lease.term
+        lease_entry.term = 0 if from_heartbeat else lease.term
         lease.protected = False
         self._superseded.remove_superseded_entries(lease, (lease_entry,), now)
         self._leases.schedule_expiry(lease, (lease_entry,))
@@ -120,6 +123,10 @@ class HttpInstanceCommands:
                 field="term",
             )
         if lease.origin != self._leases.ordinal:
+            # Over a slow link, a registration can arrive long after another replica has deregistered it.
+            ended = self._ended_leases.find_ended_lease(id_)
+            if ended and ended.deregistered_order == lease_entry.order and ended.term > lease.term:
+                raise Problem("lease_ended", "the instance was removed; register it again")
             # Either the previous owner is lost, or rendezvous hashing now assigns the lease to this replica.
             lease = self._leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=0, epoch=0, now=now)
         lease_entry.last_heartbeat = now

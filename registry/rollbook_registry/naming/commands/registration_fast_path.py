@@ -107,7 +107,7 @@ class SingleEntryCommands:
             self._entries.awaiting_successor.pop((id_, ref), None)
         self._groups.remove_merged_entry(lease_entry)
         self._events.append(EntryEvent(key, lease_entry.ref, id_, _DEREGISTERED))
-        self._leases.remove_lease(lease, _DEREGISTERED, now, instance_reason=_DEREGISTERED)
+        self._leases.remove_lease(lease, _DEREGISTERED, now, deregistered_order=lease_entry.order)
         self._instance_lists.update_service(key, (), (instance.key,), now)
         return True
 

@@ -20,7 +20,7 @@ from rollbook_registry.naming.model.leases import (
     LeaseWrite,
     make_lease_write,
 )
-from rollbook_registry.naming.model.write_conflicts import write_wins
+from rollbook_registry.naming.model.write_conflicts import deregistration_wins, end_wins, write_wins
 from rollbook_registry.naming.state.ended_leases import EndedLease, EndedLeases
 
 if TYPE_CHECKING:
@@ -36,6 +36,9 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.state.lease_table import LeaseTable
     from rollbook_registry.naming.state.pending_writes import PendingWrites
 
+DEREGISTRATION_GRACE: Final = 2.0
+"""Seconds after a deregistration during which other replicas' writes cannot bring the instance back."""
+
 
 class ReplicationResult(StrEnum):
     APPLIED = "taken"
@@ -45,6 +48,8 @@ class ReplicationResult(StrEnum):
     """The write belongs to an operator whose successor has already sent its complete state."""
     NEEDS_WHOLE = "needs_whole"
     """The write is a delta against a record that this replica does not have."""
+    DEREGISTERED = "deregistered"
+    """The instance has just been deregistered, so the origin is expected to end the lease too."""
 
 
 class ReplicatedWriteCommands:
@@ -86,7 +91,12 @@ class ReplicatedWriteCommands:
         self, writes: Iterable[LeaseWrite], *, origin: int, now: float
     ) -> list[ReplicationResult]:
         """Apply the writes in order as a single command, so that each service changes at most once."""
-        results = [self._apply_lease_write(write, origin, now) for write in writes]
+        results = []
+        for write in writes:
+            if write.kind.is_http and self._was_just_deregistered(write, now):
+                results.append(ReplicationResult.DEREGISTERED)
+            else:
+                results.append(self._apply_lease_write(write, origin, now))
         self._leases.commit_command(now)
         return results
 
@@ -112,6 +122,19 @@ class ReplicatedWriteCommands:
         self._accept_lease_write(lease, write, origin, now)
         return ReplicationResult.APPLIED
 
+    def _was_just_deregistered(self, write: LeaseWrite, now: float) -> bool:
+        """Return whether a write crossed the deregistration of its instance.
+
+        The answer is limited in time, because the origin may keep the lease. For example, older versions
+        ignore ``deregistered_order``, and a replica that restarts can use an ``order`` again.
+        """
+        if not write.put or write.id in self._leases.by_id:
+            return False
+        ended = self._ended_leases.find_ended_lease(write.id)
+        if ended is None or not ended.deregistered_order or now >= ended.at + DEREGISTRATION_GRACE:
+            return False
+        return all(deregistration_wins(ended.deregistered_order, record) for record in write.put)
+
     def _create_foreign_lease(self, write: LeaseWrite, ref: EntryRef, origin: int, now: float) -> None:
         lease = self._leases.add_lease(Lease(write.id, write.kind, origin, write.term, write.epoch, now))
         lease.n, lease.owner, lease.attached = write.n, write.owner, write.attached
@@ -136,18 +159,20 @@ class ReplicatedWriteCommands:
         # The replica that took the lease over may already have ended it.
         later = known is None or known.term < (write.successor if write.yielded else write.term)
         if lease is None:
-            if later and not write.yielded:
+            if not write.yielded and (later or write.deregistered_order):
                 # Remember that the lease ended, because replicas that have not heard yet may still send it.
+                order = max(write.deregistered_order, known.deregistered_order if known else 0)
+                instance_reason = EventReason.DEREGISTERED if write.deregistered_order else None
                 self._ended_leases.remember_ended_lease(
-                    write.id, EndedLease(now, None, write.term, write.owner)
+                    write.id, EndedLease(now, instance_reason, order, write.term, write.owner)
                 )
         elif lease.origin == origin and write.yielded and later and lease.has_entries:
             # Another replica has taken over the lease. Keep the instances until its record arrives.
             self._leases.set_orphaned(lease, orphan=True)
             lease.attached = False
-        elif lease.origin == origin or (write.term > lease.term and not write.yielded):
-            # The lease was ended by its owner, or by a replica that took it over in order to end it.
-            lease.term, lease.n = write.version
+        elif lease.origin == origin or end_wins(write, lease):
+            if lease.origin == origin or write.term > lease.term:
+                lease.term, lease.n = write.version
             lease.attached = False
             reason = _reason_of(write, EventReason.RELEASED)
             for lease_entry in list(lease.entries.values()):

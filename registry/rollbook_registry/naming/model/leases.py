@@ -103,6 +103,7 @@ class LeaseEntry(msgspec.Struct, gc=False, kw_only=True, eq=False):
         order: Lamport timestamp of the registration. The newest entry for an endpoint takes precedence.
         first_order: The ``order`` of the entry's first registration under this lease.
         term: The lease's term at registration, used to detect stale heartbeats from plain HTTP clients.
+            It is 0 if a heartbeat registered the entry.
         last_heartbeat: Time of the last heartbeat sent specifically for this entry.
         down: Whether the publisher reports that the application is failing, or has not checked it yet.
         failure: The publisher's reason for ``down``, such as "Connection refused".
@@ -316,6 +317,7 @@ class LeaseWrite(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
         drop: The removed entries. Full writes also include them, because the journal needs them.
         successor: The term under which another replica took over the lease, if that is why it ended.
         reason: The ``EventReason`` for the removal of entries or for the end of the lease.
+        deregistered_order: The ``order`` of an HTTP client's entry, if its deregistration ended the lease.
     """
 
     id: LeaseId
@@ -332,6 +334,7 @@ class LeaseWrite(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     ended: bool = False
     successor: int = 0
     reason: str = ""
+    deregistered_order: int = 0
 
     @property
     def yielded(self) -> bool:
@@ -392,6 +395,7 @@ def make_lease_write(
     whole: bool = False,
     ended: bool = False,
     reason: str = "",
+    deregistered_order: int = 0,
 ) -> LeaseWrite:
     return LeaseWrite(
         id=lease.id,
@@ -407,4 +411,5 @@ def make_lease_write(
         drop=drop or [],
         ended=ended,
         reason=reason,
+        deregistered_order=deregistered_order,
     )

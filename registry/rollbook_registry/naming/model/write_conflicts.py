@@ -6,13 +6,14 @@ an attached session, and finally to the lower ordinal. The losing replica gives 
 
 For plain HTTP clients, the later registration wins before terms are compared. During a network partition,
 heartbeats alone can make replicas take over a lease repeatedly, so a higher term does not imply newer data.
+For the same reason, a deregistration names the registration that it removed, and ends it in every term.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-from rollbook_registry.naming.model.leases import Lease, LeaseKind, LeaseWrite
+from rollbook_registry.naming.model.leases import EntryRecord, Lease, LeaseEntry, LeaseKind, LeaseWrite
 
 
 def write_wins(write: LeaseWrite, origin: int, lease: Lease) -> bool:
@@ -29,6 +30,23 @@ def write_wins(write: LeaseWrite, origin: int, lease: Lease) -> bool:
         attached,
         -lease.origin,
     )
+
+
+def end_wins(end: LeaseWrite, lease: Lease) -> bool:
+    """Return whether the end of a lease applies even though it does not come from the lease's owner."""
+    if end.deregistered_order:
+        return all(deregistration_wins(end.deregistered_order, entry) for entry in lease.entries.values())
+    # The sender may have taken the lease over in order to end it.
+    return end.term > lease.term and not end.yielded
+
+
+def deregistration_wins(deregistered_order: int, entry: LeaseEntry | EntryRecord) -> bool:
+    """Return whether a plain HTTP client's deregistration also removes another replica's entry.
+
+    Only a newer registration survives. A heartbeat can register an instance too, for example at a replica
+    that has not received it yet. Such an entry has term 0, and it does not count as a newer registration.
+    """
+    return entry.order <= deregistered_order or entry.term == 0
 
 
 def saved_write_wins(write: LeaseWrite, origin: int, lease: Lease) -> bool:

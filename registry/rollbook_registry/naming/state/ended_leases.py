@@ -26,8 +26,11 @@ MAX_ENDED_LEASES: Final = 100_000
 
 
 class RemovedInstance(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """``deregistered_order`` is the entry's ``order`` if it was deregistered, and otherwise 0."""
+
     at: float
     reason: EventReason | None
+    deregistered_order: int
 
 
 class EndedLease(RemovedInstance, frozen=True, gc=False):
@@ -91,8 +94,10 @@ class EndedLeases:
                 self._ended.append(key, ended)
         self._pending.clear()
 
-    def remember_removed_instance(self, id_: LeaseId, reason: EventReason, now: float) -> None:
-        self.removed_instances[id_] = RemovedInstance(now, reason)
+    def remember_removed_instance(self, id_: LeaseId, reason: EventReason, order: int, now: float) -> None:
+        self.removed_instances[id_] = RemovedInstance(
+            now, reason, order if reason is EventReason.DEREGISTERED else 0
+        )
         if len(self.removed_instances) > MAX_ENDED_LEASES:
             # Evict 1% at a time, because fetching a dictionary's first key scans past all deleted slots.
             for oldest in list(islice(self.removed_instances, MAX_ENDED_LEASES // 100)):

@@ -167,7 +167,7 @@ class EntryTable:
         if self.awaiting_successor:
             self.awaiting_successor.pop((lease.id, ref), None)
         if lease.kind.is_http and reason not in _NOT_ENDED_REASONS:
-            self._ended_leases.remember_removed_instance(lease.id, reason, now)
+            self._ended_leases.remember_removed_instance(lease.id, reason, lease_entry.order, now)
         lease.silent_count -= lease_entry.silent
         if ref in lease.down:
             lease.down -= {ref}

@@ -175,23 +175,29 @@ class LeaseTable:
         self.remove_lease(lease, reason, now)
 
     def remove_lease(
-        self, lease: Lease, reason: EventReason, now: float, instance_reason: EventReason | None = None
+        self, lease: Lease, reason: EventReason, now: float, deregistered_order: int = 0
     ) -> None:
         """Remove a lease and remember that it has ended.
 
-        ``instance_reason`` is why a plain HTTP client's instance was removed. It defaults to the reason
-        recorded in `EndedLeases`.
+        Pass ``deregistered_order`` if a plain HTTP client's instance was deregistered without recording
+        the removal in `EndedLeases`.
         """
         del self.by_id[lease.id]
-        if instance_reason is None and (removed := self._ended_leases.removed_instances.pop(lease.id, None)):
-            instance_reason = removed.reason
+        instance_reason: EventReason | None = None
+        if deregistered_order:
+            instance_reason = reason
+        elif removed := self._ended_leases.removed_instances.pop(lease.id, None):
+            instance_reason, deregistered_order = removed.reason, removed.deregistered_order
         self._ended_leases.remember_ended_lease(
-            lease.id, EndedLease(now, instance_reason, lease.term, lease.owner)
+            lease.id, EndedLease(now, instance_reason, deregistered_order, lease.term, lease.owner)
         )
         if lease.origin == self.ordinal and lease.kind.replicated:
             self._pending_writes.by_lease.pop(lease.id, None)
             lease.n += 1
-            self._events.append(LeaseWritten(make_lease_write(lease, ended=True, reason=str(reason))))
+            end = make_lease_write(
+                lease, ended=True, reason=str(reason), deregistered_order=deregistered_order
+            )
+            self._events.append(LeaseWritten(end))
         self._events.append(LeaseChanged(lease.id, lease.term, reason))
 
     def commit_command(self, now: float) -> None:

@@ -495,7 +495,7 @@ class AntiEntropy:
             for write in writes
             if write is not None and (write.ended or stream.has_current_lease(write.id))
         ]
-        results = self._catalog.replicated_writes.apply_lease_writes(current, origin=stream.origin, now=now)
+        results = self._apply_to_catalog(current, stream.origin, now)
         if ReplicationResult.NEEDS_WHOLE in results:
             # These leases belonged to another origin until now, so the catalog needs our full copies of them.
             lacking = {
@@ -514,9 +514,16 @@ class AntiEntropy:
 
     def _apply_copies(self, stream: ReplicationStream, ids: Iterable[LeaseId], now: float) -> None:
         copies = [stream.copies[id_] for id_ in ids if stream.has_current_lease(id_)]
-        self._catalog.replicated_writes.apply_lease_writes(
-            (copy.as_lease_write() for copy in copies), origin=stream.origin, now=now
-        )
+        self._apply_to_catalog([copy.as_lease_write() for copy in copies], stream.origin, now)
+
+    def _apply_to_catalog(self, writes: list[LeaseWrite], origin: int, now: float) -> list[ReplicationResult]:
+        results = self._catalog.replicated_writes.apply_lease_writes(writes, origin=origin, now=now)
+        if ReplicationResult.DEREGISTERED in results:
+            # If the origin does not end such a lease after all, this replica must show it too.
+            for write, result in zip(writes, results, strict=True):
+                if result is ReplicationResult.DEREGISTERED:
+                    self._schedule_recheck(write.id, now)
+        return results
 
     def _mark_ended_in_other_streams(self, stream: ReplicationStream, write: LeaseWrite) -> None:
         """If a write ends a lease, mark copies with an earlier term in the other streams as outdated."""

@@ -22,6 +22,6 @@ def test_the_highest_term_is_remembered_until_the_lease_is_forgotten(has_replica
         elif action == 1:
             assert ended.ended_term(id_) == terms.get(id_)
         elif has_replicas or id_ not in terms:  # Only another replica can end a lease a second time.
-            ended.remember_ended_lease(id_, EndedLease(now, None, term, ""))
+            ended.remember_ended_lease(id_, EndedLease(now, None, 0, term, ""))
             terms[id_] = max(term, terms.get(id_, 0))
     assert ended.ended_terms() == (terms if has_replicas else {})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 
 import msgspec
@@ -23,6 +24,7 @@ from rollbook_registry.naming.model.events import (
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 from rollbook_registry.replication.core import distro, membership
+from rollbook_registry.replication.core.anti_entropy import RECHECK_DELAY
 from rollbook_registry.replication.core.bootstrap import ReadinessReason, SavedReplicaState
 from rollbook_registry.replication.core.distro import DIGESTS_PER_TICK, DistroProtocol
 from rollbook_registry.replication.core.full_sync import MAX_PARTS_AHEAD, make_stream_parts
@@ -1232,6 +1234,134 @@ def test_a_registration_moves_to_its_owner_with_the_next_heartbeat(cluster):
     cluster.run(1.0)
     assert {r.catalog.get_lease(lease).origin for r in cluster.replicas.values()} == {1}
     assert all(entry.port in r.instances for r in cluster.replicas.values())
+
+
+class RacingClient:
+    """An HTTP client whose requests race with the messages between replicas, which arrive in random order."""
+
+    def __init__(self, net, seed):
+        self.net, self.rng = net, random.Random(seed)
+        self.entry = an_entry(seed + 1)
+        self.lease = http_lease_id(self.entry.ref)
+
+    def is_listed_by(self, ordinal):
+        return self.entry.port in self.net.replicas[ordinal].instances
+
+    def deliver_one(self):
+        """Deliver the oldest message of a random link, and return whether there was any message."""
+        links = sorted({(r.ordinal, to) for r in self.net.replicas.values() for to, _ in r.out})
+        if not links:
+            return False
+        sender, to = self.rng.choice(links)
+        out = self.net.replicas[sender].out
+        _, message = out.pop([recipient for recipient, _ in out].index(to))
+        self.net.replicas[to].do(lambda r: r.distro.handle_peer_message(sender, message, self.net.now))
+        return True
+
+    def request(self, ordinal, command):
+        for _ in range(self.rng.randrange(3)):
+            self.deliver_one()
+        self.net.replicas[ordinal].do(command)
+
+    def register(self, ordinal, **options):
+        self.net.replicas[ordinal].do(
+            lambda r: r.catalog.http_instances.register_http_instance(
+                self.lease, self.entry, term=0, now=self.net.now, **options
+            )
+        )
+
+    def send_heartbeat(self, ordinal, *, with_instance):
+        def handle(replica):
+            forwarder = replica.distro.heartbeat_forwarder
+            try:
+                forwarder.record_or_forward_heartbeat(self.lease, self.entry.ref, term=0, now=self.net.now)
+            except Problem:
+                if with_instance:
+                    self.register(ordinal, from_heartbeat=True)
+            forwarder.send_heartbeat_batches()
+
+        self.request(ordinal, handle)
+
+    def deregister(self, ordinal):
+        """Deregister as soon as the replica has received the registration."""
+        catalog = self.net.replicas[ordinal].catalog
+        while not (self.is_listed_by(ordinal) and catalog.get_lease(self.lease).entries[self.entry.ref].term):
+            if not self.deliver_one():
+                break
+
+        def handle(_):
+            if not catalog.single_entries.deregister_single_entry(self.lease, self.entry.ref, self.net.now):
+                catalog.registrations.deregister_entries(self.lease, [self.entry.ref], self.net.now)
+
+        self.request(ordinal, handle)
+
+
+RACES = list(enumerate(list(itertools.product(range(3), repeat=3)) * 40))
+"""A seed, and the replicas that receive the registration, the heartbeat, and the deregistration."""
+
+
+@pytest.mark.parametrize("with_instance", [False, True])
+def test_a_heartbeat_never_undoes_a_later_deregistration(cluster, with_instance):
+    for seed, (first, second, third) in RACES:
+        client = RacingClient(cluster, seed)
+        client.register(first)
+        # Other clients advance this replica's clock, so a registration by the heartbeat looks newer.
+        cluster.replicas[second].catalog.leases._entries._order += 5
+        client.send_heartbeat(second, with_instance=with_instance)
+        client.deregister(third)
+        while client.deliver_one():
+            assert not client.is_listed_by(third), f"the instance came back with seed {seed}"
+        assert not any(map(client.is_listed_by, range(3))), f"the instance stayed with seed {seed}"
+        for replica in cluster.replicas.values():
+            assert replica.catalog.ended_leases.was_deregistered(client.lease, since=0), seed
+    cluster.run(10.0)
+    assert not any(replica.instances for replica in cluster.replicas.values())
+
+
+def test_a_registration_right_after_a_deregistration_is_kept(cluster):
+    for seed, (first, second, third) in RACES:
+        client = RacingClient(cluster, seed)
+        client.register(first)
+        cluster.deliver()
+        client.send_heartbeat(second, with_instance=False)
+        client.deregister(third)
+        client.register(client.rng.randrange(3))
+        while client.deliver_one():
+            pass
+    cluster.run(5.0)
+    assert [len(replica.instances) for replica in cluster.replicas.values()] == [len(RACES)] * 3
+
+
+def test_a_heartbeat_cannot_take_over_a_registration_that_arrives_after_its_end(cluster):
+    client = RacingClient(cluster, owned_by(1).port - 1)
+    cluster.cut = {(0, 1)}
+    client.register(0)
+    late = [message for to, message in cluster.replicas[0].out if to == 1]
+    cluster.deliver()
+    client.deregister(2)
+    cluster.deliver()
+    cluster.now += RECHECK_DELAY
+    for message in late:
+        cluster.replicas[1].do(lambda r, m=message: r.distro.handle_peer_message(0, m, cluster.now))
+    client.send_heartbeat(1, with_instance=False)
+    cluster.cut.clear()
+    cluster.run(10.0)
+    assert not any(map(client.is_listed_by, range(3)))
+
+
+def test_replicas_agree_if_an_older_replica_ignores_the_deregistration(cluster):
+    client = RacingClient(cluster, owned_by(1).port - 1)
+    client.register(0)
+    cluster.deliver()
+    client.send_heartbeat(1, with_instance=False)
+    client.deregister(0)
+    older = cluster.replicas[1].catalog.replicated_writes
+    apply = older.apply_lease_writes
+    older.apply_lease_writes = lambda writes, **options: apply(
+        [msgspec.structs.replace(write, deregistered_order=0) for write in writes], **options
+    )
+    cluster.run(5.0)
+    assert len(set(map(client.is_listed_by, range(3)))) == 1
 
 
 def test_heartbeat_for_an_unknown_instance_is_rejected_locally(cluster):

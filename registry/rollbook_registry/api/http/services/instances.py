@@ -534,7 +534,7 @@ class InstancesApi:
         self._registry.apply(lambda c, now: c.registrations.register_entries(lease_id, [entry], now))
         shown = self._registry.catalog.find_instance(ref, lease_id)
         assert shown is not None  # noqa: S101  # the operator allows it, so it must be listed
-        return make_json_response(RegistrationResult(instance=shown, term=held.term))
+        return make_json_response(RegistrationResult(instance=shown, term=max(held.term, 1)))
 
     async def _change_persistent_instance(
         self, request: ApiRequest, ref: EntryRef, new: dict[str, Any], check: Check | None
@@ -605,7 +605,7 @@ def _register_unknown_instance(catalog: Catalog, lease: LeaseId, entry: Entry, n
     if not catalog.ended_leases.has_http_instance_ended(lease) and (
         known is None or entry.ref not in known.entries
     ):
-        catalog.http_instances.register_http_instance(lease, entry, term=0, now=now)
+        catalog.http_instances.register_http_instance(lease, entry, term=0, now=now, from_heartbeat=True)
 
 
 def _format_entry_ref(ref: EntryRef) -> str:

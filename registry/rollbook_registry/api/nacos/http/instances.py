@@ -171,12 +171,21 @@ class InstanceHandlers:
             ok if self._record_heartbeat(heartbeat, identity, address) else _UNKNOWN_INSTANCE_V3
         )
 
-    def _register_ephemeral(self, entry: Entry, *, client: str, interned: bool = False) -> None:
+    def _register_ephemeral(
+        self, entry: Entry, *, client: str, interned: bool = False, from_heartbeat: bool = False
+    ) -> None:
         lease = http_lease_id(entry)
         if lease in self._registry.catalog.leases.by_id:
             self._check_can_use_lease(lease, entry.ref, client)
         self._service_persistence.register_immediately(
-            entry.service_key, self._registry.register_http_instance, lease, entry, client, interned, ""
+            entry.service_key,
+            self._registry.register_http_instance,
+            lease,
+            entry,
+            client,
+            interned,
+            "",
+            from_heartbeat,
         )
 
     def _check_can_use_lease(self, lease: LeaseId, ref: EntryRef, client: str) -> None:
@@ -332,7 +341,9 @@ class InstanceHandlers:
         registrant = held.registrant or client
         machine = self._networks.find_private_machine(held.entry, registrant, "")
         if (machine is None) != (held.private_to is None):
-            self._registry.register_http_instance(held.lease, held.entry, registrant, reported_ip="")
+            self._registry.register_http_instance(
+                held.lease, held.entry, registrant, reported_ip="", from_heartbeat=True
+            )
 
     def _claim_for_pod(self, held: LeaseEntry, identity: ClientIdentity, address: str) -> None:
         """Record the pod as the registrant of an entry that an older registry created or took over.
@@ -340,7 +351,8 @@ class InstanceHandlers:
         A Nacos 1.x client never registers again while its heartbeats succeed, so the entry would otherwise
         remain without a pod after an upgrade.
         """
-        self._registry.register_http_instance(held.lease, held.entry, name_registrant(identity, address))
+        registrant = name_registrant(identity, address)
+        self._registry.register_http_instance(held.lease, held.entry, registrant, from_heartbeat=True)
 
     def _register_from_heartbeat(self, heartbeat: NacosHeartbeat, client: str) -> Entry | None:
         if heartbeat.entry is None:
@@ -350,7 +362,7 @@ class InstanceHandlers:
         if self._registry.catalog.ended_leases.was_deregistered(heartbeat.lease_id, since=since):
             self._heartbeat_counts["nacos", "late"] += 1
             return heartbeat.entry
-        self._register_ephemeral(heartbeat.entry, client=client)
+        self._register_ephemeral(heartbeat.entry, client=client, from_heartbeat=True)
         self._heartbeat_counts["nacos", "registered"] += 1
         return heartbeat.entry
 
