@@ -83,7 +83,7 @@ def list_backups(directory: Path, *, include_compressed: bool = False) -> list[B
 
 
 def locate_keep_marker(backup: Path) -> Path:
-    """Return the path of the empty file that keeps a backup out of the rotation."""
+    """Return the file that keeps a backup out of the rotation. It contains the number of lost records."""
     return backup.with_name(KEEP_PREFIX + backup.name)
 
 

@@ -77,13 +77,13 @@ async def create_backup(exporter: BackupWriter, directory: Path, *, keep: int | 
         del earlier  # Free its memory before another backup is read.
         if lost and reference is not None:
             # Do this first, because the loss cannot be detected once the new backup is the reference.
-            locate_keep_marker(reference.path).touch()
+            locate_keep_marker(reference.path).write_text(f"{lost}\n")
         number = all_backups[-1].number + 1 if all_backups else 1
         path = unnamed.rename(directory / name_backup(number, created_at=created_at, key_id=exporter.key_id))
         sync_directory(directory)
         summary = f"{format_count(count, 'record')} backed up to {path}"
         if lost:
-            summary += f"; warning: {_describe_kept(earlier_name, lost)}"
+            summary += f"; warning: {earlier_name} is kept out of the rotation, {_explain_loss(lost)}"
         kept = _limit_kept_backups(directory, backups)
         backups = [backup for backup in backups if backup not in kept]
 
@@ -91,7 +91,7 @@ async def create_backup(exporter: BackupWriter, directory: Path, *, keep: int | 
         # then the best copy of the lost records, so the second oldest is deleted instead.
         excess = 0 if keep is None else max(0, len(backups) + 1 - keep)
         if excess and not exporter.accepts_loss and (lost := _count_lost_since(exporter, backups[0], kept)):
-            summary += f"; {_describe_kept(backups.pop(0).path.name, lost)}"
+            summary += f"; {backups.pop(0).path.name} is kept until you delete it, {_explain_loss(lost)}"
         elif is_shrinking and len(backups) > excess + 1:
             # While the number of records is falling, keep the oldest backup and delete the next oldest
             # instead, unless that is the most recent earlier backup.
@@ -102,17 +102,28 @@ async def create_backup(exporter: BackupWriter, directory: Path, *, keep: int | 
     return f"{summary}; {format_count(len(expired), 'older backup')} deleted" if expired else summary
 
 
-def _describe_kept(name: str, lost: int) -> str:
-    return f"{name} is kept out of the rotation, because the store no longer has {lost} of its records"
+def _explain_loss(lost: int) -> str:
+    return f"because the store no longer has {lost} of its records"
 
 
 def _limit_kept_backups(directory: Path, backups: list[BackupFile]) -> list[BackupFile]:
-    """Return the first kept backup and the latest ones, and let the others return to the rotation."""
-    kept = list_kept_backups(backups)
-    del kept[1 : 1 - MAX_KEPT_BACKUPS]
+    """Return the backups from before the latest loss and the largest ones, and release the others.
+
+    Routine deletions, such as those of preview environments, therefore do not displace a serious loss.
+    """
+    marked = list_kept_backups(backups)
+    by_size = sorted(marked[:-1], key=_read_loss, reverse=True)
+    kept = sorted(by_size[: MAX_KEPT_BACKUPS - 1] + marked[-1:])
     for marker in set(directory.glob(f"{KEEP_PREFIX}*")) - {locate_keep_marker(each.path) for each in kept}:
         marker.unlink()
     return kept
+
+
+def _read_loss(backup: BackupFile) -> int:
+    try:
+        return int(locate_keep_marker(backup.path).read_text())
+    except (OSError, ValueError):
+        return 0
 
 
 def _count_lost_since(exporter: BackupWriter, backup: BackupFile, kept: list[BackupFile]) -> int:

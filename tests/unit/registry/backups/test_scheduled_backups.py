@@ -24,7 +24,7 @@ from tests.support.timeouts import LONG_TIMEOUT, until
 from rollbook_cli.diagnose.doctor.registry.backups import GRACE_PERIOD, check_backups
 from rollbook_common.api.installation import BackupStatus
 from rollbook_registry.app.cli import main as registry_command
-from rollbook_registry.backups.files import find_backup_evidence, list_backups, name_backup
+from rollbook_registry.backups.files import find_backup_evidence, list_backups, list_kept_backups, name_backup
 from rollbook_registry.backups.rotation import MAX_KEPT_BACKUPS
 from rollbook_registry.backups.schedule import BackupSchedule
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
@@ -188,14 +188,16 @@ async def test_backups_continue_after_a_suspicious_loss_and_the_last_earlier_one
     assert not list(site.backups.glob(".keep-*"))
 
 
-async def test_daily_losses_do_not_fill_the_volume(tmp_path):
+async def test_daily_losses_neither_fill_the_volume_nor_displace_a_larger_loss(tmp_path):
     site = BackupSite(tmp_path)
     async with site.registry() as registry:
         for day in range(1, 13):
             await replace_previews(registry, day - 1 or None, day)
+            for number in range(20 if day in {4, 5} else 0):
+                await registry.exchange("PUT" if day == 4 else "DELETE", f"/configs/app-{number}", data="a")
             await site.back_up("--backup-keep=2")
             assert len(numbers(site)) <= 2 + MAX_KEPT_BACKUPS
-    assert {1, 10, 11, 12} <= set(numbers(site))
+    assert [backup.number for backup in list_kept_backups(list_backups(site.backups))] == [1, 4, 11]
 
 
 async def test_a_sudden_loss_does_not_release_the_backup_from_before_a_gradual_one(tmp_path):

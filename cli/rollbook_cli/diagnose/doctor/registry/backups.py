@@ -68,7 +68,8 @@ def check_backups(status: BackupStatus | None, now: float) -> ClusterFinding:
         detail = f"{state}; many records disappeared after {', '.join(status.kept)}"
         advice = (
             "If the records were deleted on purpose, delete the named backups, which are kept out of the "
-            f"rotation. Otherwise, restore the records from them. See {_GUIDE}."
+            "rotation. Otherwise, preview a restore with `rollbook-records import --overwrite --input FILE "
+            f"--dry-run`. See {_GUIDE}."
         )
         return "warning", "backups", detail, advice
     return "ok", "backups", state, ""
