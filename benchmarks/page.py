@@ -77,15 +77,15 @@ MEASUREMENTS: Final = (
         "capacity_sqlite",
         "registry memory, all limits, restarted",
     ),
-    Measurement("Registry memory, 42 days of churn", "soak_churn", "registry memory, last window"),
+    Measurement("Registry memory, 52 days of churn", "soak_churn", "registry memory, last window"),
     Measurement("etcd memory, all limits reached", "capacity_etcd", "etcd memory, filling"),
     Measurement("Sidecar memory, 100 services of 10 instances", "memory", "sidecar, 100 services"),
     Measurement("Sidecar memory, full caches", "capacity_sidecar", "sidecar memory, full caches, restarted"),
-    Measurement("Sidecar memory, 42 days of churn", "soak_churn", "sidecar memory, last window"),
+    Measurement("Sidecar memory, 52 days of churn", "soak_churn", "sidecar memory, last window"),
     Measurement("Sidecar memory added by the Nacos relay, 5 connections", "nacos_relay", "memory: added"),
     Measurement("Operator memory, 5,000 pods", "pods", "memory after a restart"),
     Measurement("Operator memory, 536 ConfigMaps of 1 MB", "capacity_operator", "operator memory, restarted"),
-    Measurement("Operator memory, 42 days of churn", "soak_churn", "operator memory, last window"),
+    Measurement("Operator memory, 52 days of churn", "soak_churn", "operator memory, last window"),
     Measurement("Bridge memory, 10,000 instances", "bridge", "1,000 services, 10,000 instances: memory"),
 )
 

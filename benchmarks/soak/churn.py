@@ -1,17 +1,17 @@
 """Checks that the memory of the registry, a sidecar, and the operator levels off while names keep changing.
 
-The test simulates a Kubernetes cluster whose 500 pods are all replaced every day, or 21,000 in total. Each
+The test simulates a Kubernetes cluster whose 500 pods are all replaced every day, or 26,000 in total. Each
 pod has a session and two relayed Nacos connections, and every third pod ends abruptly. For each pod, the test
 adds a new service, two clients outside Kubernetes, and four short-lived instances. For every tenth pod, it
 also publishes a configuration (see ``workloads.py``). A single sidecar looks up all these names, far more
 than a real application would use.
 
-A simulated day ends when its operations are complete, however long they take. The registry retains deleted
-configurations for 30 days, so the test runs for 12 days beyond that and compares the memory usage of the last
-six days with that of the previous six. The retention periods of terminated pods and deleted configurations
-are measured in simulated days (see ``aging.py``). All other periods elapse in real time, so the programs
-retain more of that data than they would in a real cluster. Each pod renews its token once, which fills the
-cache of verified tokens after 20 days.
+A simulated day ends when its operations are complete, however long they take. The last of the registry's
+bounded histories is full after 40 days, so the test runs for 12 days beyond that and compares the memory
+usage of the last six days with that of the previous six. The retention periods of terminated pods and deleted
+configurations are measured in simulated days (see ``aging.py``). All other periods elapse in real time, so
+the programs retain more of that data than they would in a real cluster. Each pod renews its token once, which
+fills the cache of verified tokens after 20 days.
 
 Apart from a few timeouts, the programs use the chart's flags. They also use the same memory allocators as
 their images. The registry runs as a single replica on SQLite, and its clients use TLS and service account
@@ -60,6 +60,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 CONFIG_DAYS: Final = round(DELETED_KEPT / DAY)
+FILLING_DAYS: Final = 40
+"""`ServiceUsage` takes this long to fill, because each pod adds about one of its 20,000 relations."""
 WINDOW_DAYS: Final = 6
 MAX_GROWTH_BYTES: Final = 512
 """The allowed memory growth between windows, per replaced pod. At full scale, the total is 1.5 MiB."""
@@ -74,7 +76,7 @@ class Plan:
     """The size of the test. Day 0 creates the pods, and each later day replaces them."""
 
     pods: int = 500
-    days: int = CONFIG_DAYS + 2 * WINDOW_DAYS
+    days: int = FILLING_DAYS + 2 * WINDOW_DAYS
 
 
 class Churn:
