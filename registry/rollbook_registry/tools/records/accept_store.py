@@ -54,6 +54,6 @@ async def accept_store(place: str, settings: StorageSettings, backup_dir: Path |
         if resolve_place(place, settings) == ETCD_PLACE and not is_used:
             await opened.store.write_batch([KeyChange(ACCEPTED_LOSS_KEY, b"{}")])
     return (
-        f"{name} is now the store of this installation. To resume scheduled backups, which replace the "
-        "earlier ones over time, run `rollbook-records backup --force`"
+        f"{name} is now the store of this installation. If scheduled backups, which replace the "
+        "earlier ones over time, do not resume, run `rollbook-records backup --force`"
     )

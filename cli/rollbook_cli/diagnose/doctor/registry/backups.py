@@ -67,9 +67,9 @@ def check_backups(status: BackupStatus | None, now: float) -> ClusterFinding:
     if status.kept:
         detail = f"{state}; many records disappeared after {', '.join(status.kept)}"
         advice = (
-            "If the records were deleted on purpose, delete the named backups, which are kept out of the "
-            "rotation. Otherwise, preview a restore with `rollbook-records import --overwrite --input FILE "
-            f"--dry-run`. See {_GUIDE}."
+            "These backups are kept out of the rotation. To see what each would restore, run "
+            "`rollbook-records import --overwrite --dry-run --input FILE`. Delete a backup once you no "
+            f"longer need its records. See {_GUIDE}."
         )
         return "warning", "backups", detail, advice
     return "ok", "backups", state, ""
