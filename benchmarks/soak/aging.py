@@ -33,7 +33,6 @@ _CLEANUP_INTERVALS: Final = {
     "rollbook_registry": {
         "naming.catalog": "FENCE_CLEANUP_INTERVAL",
         "configs.publish_and_rollback": "CLEANUP_INTERVAL",
-        "runtime.heap_trimming": "ROUTINE_TRIM_INTERVAL",
     },
 }
 

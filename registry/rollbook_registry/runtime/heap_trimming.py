@@ -1,4 +1,4 @@
-"""Returns memory to the operating system periodically, and after many instances have been removed.
+"""Returns memory to the operating system after many instances have been removed.
 
 The C library's allocator can release any 4 KiB page that is completely empty, whereas Python's own allocator
 needs an empty arena of 1 MiB. The container image therefore sets ``PYTHONMALLOC=malloc``, even though this
@@ -27,26 +27,18 @@ TRIM_INTERVAL: Final = 1.0
 TRIM_DURATION: Final = 180.0
 """Seconds for which trimming continues after a mass removal, so that it includes the emptied services."""
 
-ROUTINE_TRIM_INTERVAL: Final = 60.0
-"""Connections that come and go fragment the heap, so its free pages grow even if the catalog is stable."""
-
 
 class HeapTrimmer:
     def __init__(self) -> None:
         self._peak = self._trimmed_count = 0
         self._trimmed_at = self._trim_until = -math.inf
-        self._next_routine_trim: float | None = None
         self._clearing: Iterator[None] | None = None
 
     def trim_if_due(self, count: int, now: float) -> None:
         """Trim the heap if ``count``, the number of instances and services, has dropped sharply.
 
-        The heap is also trimmed at every `ROUTINE_TRIM_INTERVAL`. Call this several times per second.
+        Call this several times per second.
         """
-        if self._next_routine_trim is None or now >= self._next_routine_trim:
-            if self._next_routine_trim is not None:
-                trim_heap()
-            self._next_routine_trim = now + ROUTINE_TRIM_INTERVAL
         self._peak = max(self._peak, count)
         if self._peak - count >= max(MIN_REMOVED, self._peak // 4):
             self._peak, self._trim_until = count, now + TRIM_DURATION

@@ -1,4 +1,4 @@
-"""Memory is returned to the operating system periodically, and after a mass removal."""
+"""Memory is returned to the operating system after a mass removal."""
 
 from __future__ import annotations
 
@@ -24,20 +24,11 @@ from rollbook_registry.runtime.heap_trimming import MIN_REMOVED, TRIM_DURATION, 
 )
 def test_the_heap_is_trimmed_after_a_mass_removal(monkeypatch, counts, expected):
     monkeypatch.setattr(pacing, "SLICE_SECONDS", 60.0)
-    monkeypatch.setattr(heap_trimming, "ROUTINE_TRIM_INTERVAL", 3600.0)
     trimmer, trimmed_at = HeapTrimmer(), []
     for now, count in counts.items():
         monkeypatch.setattr(heap_trimming, "trim_heap", lambda now=now: trimmed_at.append(now))
         trimmer.trim_if_due(count, now)
     assert trimmed_at == expected
-
-
-def test_the_heap_is_trimmed_every_minute_although_the_catalog_is_stable(monkeypatch):
-    trimmer, trimmed_at = HeapTrimmer(), []
-    for now in range(0, 200, 10):
-        monkeypatch.setattr(heap_trimming, "trim_heap", lambda now=now: trimmed_at.append(now))
-        trimmer.trim_if_due(500, now)
-    assert trimmed_at == [60, 120, 180]
 
 
 async def test_no_object_refers_to_a_removed_service(start):
