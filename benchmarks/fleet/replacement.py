@@ -18,6 +18,9 @@ STEP_SECONDS: Final = 0.5
 Real pauses last several seconds. This pause is long enough for the registry to handle each step by itself.
 """
 
+STARTUP_SECONDS: Final = 2.0
+"""A real application starts so slowly that its pod's report has reached every replica when it registers."""
+
 
 class PodReplacer:
     """Replaces pods, oldest first. A new pod never reuses an address, a UID, or a token.
@@ -77,8 +80,9 @@ class PodReplacer:
                 pod = pod._replace(token=installation.issue_token(pod.uid))
                 report = installation.make_report(pod, ReportedState.STARTING)
                 operator.put(report)
-                # A real application takes so long to start that the registry always has the report first.
                 await operator.confirmed(report.ref)
+                if len(installation.session_ports) > 1:
+                    await asyncio.sleep(STARTUP_SECONDS)
             await self.fleet.add_pod(pod, like=old)
         if operator is not None:
             await asyncio.sleep(STEP_SECONDS)

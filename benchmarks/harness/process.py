@@ -37,7 +37,8 @@ class Skipped(Exception):  # noqa: N818  # a missing prerequisite is not an erro
 
 def free_port() -> int:
     with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
+        # Probe all addresses, because an earlier fleet can leave ports of its pods' addresses in TIME_WAIT.
+        probe.bind(("", 0))
         return int(probe.getsockname()[1])
 
 
