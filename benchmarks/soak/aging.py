@@ -9,11 +9,14 @@ of operations on any machine.
 
 from __future__ import annotations
 
+import ctypes
 import importlib
 import math
+import os
 import signal
 import sys
 import time
+from pathlib import Path
 from typing import Final
 
 DAY: Final = 86_400.0
@@ -36,6 +39,25 @@ _CLEANUP_INTERVALS: Final = {
     },
 }
 
+ALLOCATED_VARIABLE: Final = "ALLOCATED_BYTES_FILE"
+"""Names a file to which the program appends its allocated memory at the start of each day."""
+
+
+class _HeapStatistics(ctypes.Structure):
+    """The result of glibc's ``mallinfo2``."""
+
+    _fields_ = tuple(
+        (name, ctypes.c_size_t)
+        for name in "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost".split()  # noqa: SIM905
+    )
+
+
+def _read_allocated_bytes() -> int:
+    mallinfo = ctypes.CDLL(None).mallinfo2
+    mallinfo.restype = _HeapStatistics
+    heap = mallinfo()
+    return int(heap.uordblks + heap.hblkhd)
+
 
 def main() -> None:
     """Run the module named by the first command-line argument."""
@@ -49,6 +71,9 @@ def main() -> None:
 
     def start_day(*_: object) -> None:
         day_starts.append(now := time.monotonic())
+        if path := os.environ.get(ALLOCATED_VARIABLE):
+            with Path(path).open("a") as file:
+                print(_read_allocated_bytes(), file=file)
         for name, days in periods.items():
             if len(day_starts) > (whole := math.ceil(days)):
                 setattr(modules[name], name, (now - day_starts[-1 - whole]) * days / whole)

@@ -66,6 +66,13 @@ WINDOW_DAYS: Final = 6
 MAX_GROWTH_BYTES: Final = 512
 """The allowed memory growth between windows, per replaced pod. At full scale, the total is 1.5 MiB."""
 
+MAX_FRAGMENTATION_BYTES: Final = 1024
+"""The additional growth that is allowed in the registry's resident size, but not in its allocated memory.
+
+TLS connections that come and go leave partly empty pages among the long-lived entries of the caches.
+"""
+ALLOCATED_FILE: Final = "allocated"
+
 TIMEOUT: Final = 120.0
 
 ADMINISTRATOR_ACCOUNT: Final = "rollbook/administrator"
@@ -195,6 +202,7 @@ async def _start_programs(
 
     runner = (sys.executable, "-m", "benchmarks.harness.lean_program", aging.__name__)
     environment = make_tls_settings(authority) | {URL_VARIABLE: token_api.url}
+    environment[aging.ALLOCATED_VARIABLE] = str(directory / ALLOCATED_FILE)
     registry = Registry(environment, command=(*runner, aging.REGISTRY, *flags))
     address = f"rollbooks://127.0.0.1:{registry.session_port}"
     sidecar = Sidecar(
@@ -244,7 +252,7 @@ async def run(plan: Plan) -> Findings:
     chart = Chart("registry.persistence.enabled=true")
     limits = {name: chart.workloads[name].memory_mib for name in ("registry", "operator")}
     limits["sidecar"] = chart.find_sidecar_memory_mib({})
-    allowed_growth = MAX_GROWTH_BYTES * plan.pods * WINDOW_DAYS / MIB
+    mib_per_byte = plan.pods * WINDOW_DAYS / MIB  # converts a growth per pod into a growth per window
     result = Result(rows=[], limit="the chart's default memory limit", steady=True)
     async with contextlib.AsyncExitStack() as stack:
         directory = stack.enter_context(scratch_directory())
@@ -259,13 +267,26 @@ async def run(plan: Plan) -> Findings:
         result.notes.append(f"{plan.pods:,} pods were replaced on each of {plan.days} days, in {took:.0f} s")
         for program in programs:
             name, samples, peak = program.name, churn.memory[program.name], churn.read_peak(program)
-            before = statistics.median(samples[-2 * WINDOW_DAYS : -WINDOW_DAYS])
-            after = statistics.median(samples[-WINDOW_DAYS:])
-            promises[f"the {name}'s memory levels off"] = after - before <= allowed_growth
+            before, after = _compare_windows(samples)
+            allowed = MAX_GROWTH_BYTES + (MAX_FRAGMENTATION_BYTES if name == "registry" else 0)
+            promises[f"the {name}'s memory levels off"] = after - before <= allowed * mib_per_byte
             promises[f"the {name}'s peak memory is within its limit"] = peak <= limits[name]
             figures = {"first day": samples[0], "previous window": before, "last window": after, "peak": peak}
             result.rows.extend(
                 once(f"{name} memory, {n}", "MiB", v, limits[name]) for n, v in figures.items()
             )
             result.notes.append(f"{name} memory by day, in MiB: {', '.join(f'{m:.1f}' for m in samples)}")
+        allocated = [int(line) / MIB for line in (directory / ALLOCATED_FILE).read_text().split()]
+        before, after = _compare_windows(allocated)
+        promises["the registry leaks no memory"] = after - before <= MAX_GROWTH_BYTES * mib_per_byte
+        result.notes.append(
+            f"registry allocations by day, in MiB: {', '.join(f'{m:.1f}' for m in allocated)}"
+        )
     return Findings(result=result, promises=promises, failures=churn.failures)
+
+
+def _compare_windows(samples: list[float]) -> tuple[float, float]:
+    """Return the medians of the previous window and the last one."""
+    return statistics.median(samples[-2 * WINDOW_DAYS : -WINDOW_DAYS]), statistics.median(
+        samples[-WINDOW_DAYS:]
+    )
