@@ -79,6 +79,10 @@ MEASUREMENTS: Final = (
     ),
     Measurement("Registry memory, 52 days of churn", "soak_churn", "registry memory, last window"),
     Measurement("etcd memory, all limits reached", "capacity_etcd", "etcd memory, filling"),
+    Measurement("Sidecar memory, charged to a pod", "sidecar_memory", "plain: working set"),
+    Measurement(
+        "Sidecar memory, charged to a pod that uses the proxy", "sidecar_memory", "proxy: working set"
+    ),
     Measurement("Sidecar memory, 100 services of 10 instances", "memory", "sidecar, 100 services"),
     Measurement("Sidecar memory, full caches", "capacity_sidecar", "sidecar memory, full caches, restarted"),
     Measurement("Sidecar memory, 52 days of churn", "soak_churn", "sidecar memory, last window"),
@@ -129,7 +133,8 @@ PUBLISHED: Final = frozenset(
 def render_results(figures: Path) -> str:
     """Render Rollbook's own results, followed by a caption that names the hardware."""
     lines = [["Measurement", "Result", "Benchmark"], ["---", "---:", "---"]]
-    processors: dict[bool, set[str]] = {False: set(), True: set()}
+    processors: dict[str, str] = {}
+    has_shared = False
     for label, benchmark, prefix in MEASUREMENTS:
         result = _read_result(figures, benchmark)
         row = next((row for row in result["rows"] if row["name"].startswith(prefix)), None)
@@ -139,11 +144,15 @@ def render_results(figures: Path) -> str:
         # The asterisk is escaped so that Markdown does not read it as emphasis.
         source = f"`{benchmark}`" + (r"\*" if result["busy"] else "")
         lines.append([label, number(row["ours"]["median"]) + unit, source])
-        processors[result["busy"]].add(_describe_processor(result))
-    idle, shared = (" or ".join(sorted(processors[busy])) for busy in (False, True))
-    caption = f"Measured on one {idle or shared} core."
-    if shared:
-        caption += f" Results with an asterisk come from a shared {shared} machine and are only approximate."
+        processors[benchmark] = _describe_processor(result)
+        has_shared = has_shared or result["busy"]
+    usual = statistics.mode(processors.values())
+    caption = f"Measured on one {usual} core."
+    for other in sorted(set(processors.values()) - {usual}):
+        names = ", ".join(f"`{name}`" for name, processor in processors.items() if processor == other)
+        caption += f" These benchmarks ran on one {other} core instead: {names}."
+    if has_shared:
+        caption += " Results with an asterisk come from a shared machine and are only approximate."
     return _format_table(lines, caption)
 
 

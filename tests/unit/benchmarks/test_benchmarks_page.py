@@ -7,9 +7,6 @@ import pytest
 from benchmarks import page
 from benchmarks.__main__ import CAPACITY
 
-# The deployment table can be left out of the page only for as long as its results have not been recorded.
-UNRECORDED = set() if (page.KEPT / "deployment.json").exists() else {"deployment"}
-
 
 def render_comparison(directory, *, unit="/s", ours=1.0, theirs=1.0, others=0.0):
     figures = {"Rollbook": {"median": ours}, "Nacos 2.5.1": {"median": theirs}}
@@ -50,7 +47,7 @@ def test_comparison_describes_the_run(tmp_path, others, shared):
 
 def test_page_shows_every_table_once():
     shown = re.findall(r"<!-- table: (\S+) -->", page.PAGE.read_text())
-    assert sorted(shown) == sorted(page.TABLES.keys() - UNRECORDED)
+    assert sorted(shown) == sorted(page.TABLES)
 
 
 def test_page_matches_the_recorded_results():
@@ -66,7 +63,7 @@ def test_only_published_results_are_kept(tmp_path):
         (measured / name).write_text("{}")
     page.keep(measured, kept)
     assert [path.name for path in kept.iterdir()] == ["memory.json"]
-    assert {path.stem for path in page.KEPT.iterdir()} == page.PUBLISHED - UNRECORDED
+    assert {path.stem for path in page.KEPT.iterdir()} == page.PUBLISHED
 
 
 @pytest.mark.parametrize("benchmark", CAPACITY)

@@ -63,9 +63,17 @@ def test_the_benchmark_table_shows_the_rounded_results(readme):
             read_relayed_rate("Read of a 5 KB configuration"),
             read_relayed_rate("Registration or deregistration"),
         ],
-        [1000, round(read_peer_result("1 change → the last of 1,000"))],
+        [
+            200,
+            1000,
+            read_rounded("MB sent, one pod at a time", column=1),
+            read_rounded("ms until the last caller drops a stopped pod, one at a time", column=1),
+        ],
         [100_000, round(read_peer_result("resident memory: 100,000 instances")), surcharge],
-        [read_rounded("Sidecar memory, 100 services of 10 instances"), surcharge],
+        [
+            read_rounded("Sidecar memory, charged to a pod"),
+            read_rounded("Sidecar memory, charged to a pod that uses the proxy"),
+        ],
     ]
 
 
@@ -83,13 +91,13 @@ def test_the_memory_ratio_follows_from_the_comparison_with_nacos():
 
 
 @pytest.mark.parametrize("load", ["idle", "100,000 instances"])
-def test_about_20_sidecars_use_the_memory_that_the_server_saves(load):
-    assert "more than about 20 pods" in ENGLISH
-    assert "超过约 20 个" in CHINESE
+def test_about_25_sidecars_use_the_memory_that_the_server_saves(load):
+    assert "more than about 25 pods" in ENGLISH
+    assert "超过约 25 个" in CHINESE
     name = f"resident memory: {load}"
     saved = read_peer_result(name, "Nacos 2.5.1") - read_peer_result(name)
-    sidecars = saved / read_rounded("Sidecar memory, 100 services of 10 instances")
-    assert round(sidecars, -1) == 20
+    sidecars = saved / read_rounded("Sidecar memory, charged to a pod")
+    assert sidecars == pytest.approx(25, abs=4)
 
 
 @in_both_languages
