@@ -169,7 +169,7 @@ class BridgedService:
         return wanted != before
 
     async def read_disabled_instances(self, api: RemoteHttpApi) -> list[Instance]:
-        """Return the remote instances that subscriptions omit, or none if the full list is unavailable."""
+        """Return the remote instances that subscriptions omit, or an empty list if the lookup fails."""
         try:
             found = await list_all_instances(api, self._remote_key)
         except Problem:

@@ -62,8 +62,8 @@ class SidecarCounts(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=Tru
     Attributes:
         versions: The number of sidecars that run each of the 20 most common versions.
         unknown_version: The number of other sidecars, such as older ones that report no version.
-        unidentified: The number of clients that do not say whether they are a sidecar. The oldest sidecars
-            cannot be distinguished from the SDK of their time.
+        unidentified: The number of clients that do not report whether they are sidecars. The oldest sidecars
+            cannot be distinguished from SDK clients of the same version.
     """
 
     versions: dict[str, int] = {}

@@ -20,7 +20,7 @@ def reports_closed_port(failures: str, port: int) -> bool:
 
 
 def select_port_failures(failures: str, port: int) -> str:
-    """Return the failures that can apply to this port, because a heartbeat combines those of all ports."""
+    """Return the failures that can apply to this port. A heartbeat combines the failures of all ports."""
     if reports_closed_port(failures, port):
         return describe_closed_port(port)
     return ", ".join(each for each in failures.split(", ") if not each.startswith(_CLOSED_PORT))

@@ -38,7 +38,7 @@ async def lag_tolerant_timeout(
     lagged = False
     timer: asyncio.TimerHandle
 
-    # The function receives itself as an argument, because referring to its own name would be a cycle.
+    # The function receives itself as an argument, because using its own name would form a reference cycle.
     def on_timer(itself: Callable[..., None], due: float) -> None:
         nonlocal extensions, lagged, timer
         late = clock() - due

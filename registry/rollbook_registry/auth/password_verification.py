@@ -127,7 +127,7 @@ class PasswordChecker:
     async def _verify_once(
         self, name: str, password: bytes, digest: bytes, attempt: bytes, *, check_allowed: Callable[[], None]
     ) -> User | None:
-        """Return the user if the password is correct. Identical attempts share one hash.
+        """Return the user if the password is correct. Identical attempts are hashed only once.
 
         Args:
             attempt: An HMAC of both the username and the password.

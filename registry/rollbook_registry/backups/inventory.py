@@ -153,7 +153,7 @@ class Inventory:
         return []
 
     def is_same_store(self, earlier: Inventory, installations: Sequence[str]) -> bool:
-        """Return whether there is proof that this store, which has the given IDs, made an earlier export."""
+        """Return whether an earlier export provably came from this store, which has the given IDs."""
         if earlier._signing_key:
             return earlier._signing_key == self._signing_key
         return earlier.installation in installations

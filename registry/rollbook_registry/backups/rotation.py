@@ -2,7 +2,8 @@
 
 A loss of data must not push the good backups out of the directory. An empty or different store is therefore
 not backed up. If `Inventory.find_suspicious_loss` finds that the same store has lost many records, they may
-have been deleted on purpose, so the backups continue, but the last earlier one is kept out of the rotation.
+have been deleted on purpose, so backups continue. The last backup before the loss is then kept out of the
+rotation.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ UNNAMED_FILE: Final = ".next-backup"
 """The temporary name of a backup in progress. If a killed process leaves it, the next run replaces it."""
 
 MAX_KEPT_BACKUPS: Final = 3
-"""Limits the backups outside the rotation, which would fill the volume if many records were deleted daily."""
+"""Limit on backups outside the rotation. Without it, daily bulk deletions would fill the volume."""
 
 
 class BackupWriter(Protocol):
@@ -107,9 +108,10 @@ def _explain_loss(lost: int) -> str:
 
 
 def _limit_kept_backups(directory: Path, backups: list[BackupFile]) -> list[BackupFile]:
-    """Return the backups from before the latest loss and the largest ones, and release the others.
+    """Return the backups to keep, and put the other marked backups back into the rotation.
 
-    Routine deletions, such as those of preview environments, therefore do not displace a serious loss.
+    The backups that precede the latest loss and the largest earlier losses are kept. Routine deletions, such
+    as removing preview environments, therefore do not displace the backup from before a serious loss.
     """
     marked = list_kept_backups(backups)
     by_size = sorted(marked[:-1], key=_read_loss, reverse=True)

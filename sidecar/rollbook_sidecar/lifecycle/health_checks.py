@@ -76,7 +76,7 @@ def _get_host(entry: Entry) -> str:
 async def _check_port(check: Callable[[str, int], Awaitable[str | None]], host: str, port: int) -> str | None:
     """Run a check, and report the port as closed if nothing in the pod uses it.
 
-    A closed port overrules the pod's readiness probe, so a refused connection is not enough evidence. Callers
+    A closed port overrides the pod's readiness probe, so a refused connection is not enough evidence. Callers
     can still reach a UDP port, and a mesh proxy can forward their connections to a loopback address.
     """
     failure = await check(host, port)

@@ -123,7 +123,7 @@ def _interleave_copies(
 def _find_even_copies(
     sizes: Counter[_Group], split: Sequence[Subset], max_length: int
 ) -> Steps[dict[_Group, int] | None]:
-    """Return how often to list each instance of a group, or ``None`` if no list up to the limit will do."""
+    """Return the copies per instance for each group, or ``None`` if every suitable list is too long."""
     totals = [0.0] * (len(split) + 1)
     for group, size in sizes.items():
         totals[group.subset] += group.weight * size
@@ -168,7 +168,7 @@ def _choose_copies(sizes: list[int], choices: list[range], length: int) -> Steps
         yield
     if not reachable.pop() >> length & 1:
         return None
-    # Walk backward, and give each group a number that the groups before it can complete.
+    # Walk backward, and choose each group's copies so that the preceding groups can fill the remainder.
     chosen = []
     for size, allowed in zip(reversed(sizes), reversed(choices), strict=True):
         before = reachable.pop()

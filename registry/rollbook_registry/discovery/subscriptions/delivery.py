@@ -129,8 +129,8 @@ class ListDelivery:
     def note_lookup(self, subscriber: Subscriber, key: ServiceKey) -> None:
         """Record that a subscriber is looking up a service, and may replace its list with the response.
 
-        If the response is newer than the last push and the service then changes back, the next list must be
-        pushed, although it is the same as the last one.
+        Suppose that the last push contained list A, and the lookup returns a newer list B. If the service
+        then changes back to A, that list must be pushed again, even though it matches the last push.
         """
         subscription, service = subscriber.subscriptions.get(key), self._get_service(key)
         if subscription is not None and subscription.sent_version != (service.version if service else 0):
@@ -238,7 +238,7 @@ class ListDelivery:
         return data if self._prepare_push(subscription, version, data) else None
 
     def _prepare_push(self, subscription: Subscription, version: int, data: bytes) -> bool:
-        """Bring a subscription to a version, and return whether that requires sending the frame."""
+        """Advance a subscription to a version, and return whether the frame must be sent."""
         subscription.sent_version = version
         if isinstance(data, FullListFrame):
             if data.digest == subscription.sent_digest and subscription not in self._unacknowledged:

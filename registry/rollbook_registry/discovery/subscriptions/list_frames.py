@@ -34,7 +34,7 @@ _MAX_VERSION_DIGITS: Final = 18
 
 
 class FullListFrame(bytes):
-    """A frame for a subscriber that sees only part of a service, and receives all of that part each time.
+    """A frame for a subscriber that sees only part of a service, and receives that part in full.
 
     Many changes are invisible to such a subscriber, such as the arrival of a pod that is not ready.
 

@@ -1,8 +1,8 @@
 """Decides when the changes of a service are pushed, so that a burst of changes is merged.
 
 A round brings all subscribers of a service to its current version. A change normally starts a round
-immediately. After an expensive round, however, the service pauses in proportion to that round's cost, and all
-changes during the pause share the next round.
+immediately. After an expensive round, however, the service's pushes pause for a time proportional to that
+round's cost, and all changes during the pause are merged into the next round.
 
 The cost is estimated from the number and size of the pushes. Measuring it would miss the acknowledgments,
 which cost as much as the pushes, and a stalled process would make a small service look expensive.
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
 
 EXPENSIVE_ROUND_SECONDS: Final = 0.02
-"""A cheaper round causes no pause. This is enough for about 250 Nacos gRPC clients or 1,300 sessions."""
+"""Minimum cost of a round that causes a pause: about 250 Nacos gRPC clients or 1,300 sessions."""
 
 PAUSE_FACTOR: Final = 10
 MAX_PAUSE_SECONDS: Final = 0.5

@@ -135,7 +135,7 @@ class UdpSubscriptions:
 
     Args:
         encode: Builds the datagram for a service, a cluster filter, and a token.
-        digest_list: Identifies the current list for a service and a cluster filter, if it can.
+        digest_list: Returns the digest of the current list for a service and a cluster filter, or ``None``.
         schedule_send: Called when the result of :meth:`take_due_datagrams` or :meth:`next_send_at` may have
             changed.
         on_oversized: Called with the service when its list outgrows a datagram.

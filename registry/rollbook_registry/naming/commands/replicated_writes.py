@@ -123,10 +123,10 @@ class ReplicatedWriteCommands:
         return ReplicationResult.APPLIED
 
     def _was_just_deregistered(self, write: LeaseWrite, now: float) -> bool:
-        """Return whether a write crossed the deregistration of its instance.
+        """Return whether a write raced with the deregistration of its instance.
 
-        The answer is limited in time, because the origin may keep the lease. For example, older versions
-        ignore ``deregistered_order``, and a replica that restarts can use an ``order`` again.
+        This applies only during `DEREGISTRATION_GRACE`, because the origin may keep the lease. For example,
+        older versions ignore ``deregistered_order``, and a replica that restarts can reuse an ``order``.
         """
         if not write.put or write.id in self._leases.by_id:
             return False

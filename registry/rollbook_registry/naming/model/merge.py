@@ -63,7 +63,7 @@ ListedInstances = tuple[ListedInstance, ...]
 _NOT_LISTED = "not listed: "
 
 _READINESS_SETTLING_TIME = 5.0
-"""Seconds for a sidecar, which repeats a failed check every second, to notice a port that has just opened."""
+"""Seconds allowed for a sidecar to detect a newly opened port. It retries a failed check every second."""
 
 
 class MergeRule(StrEnum):
@@ -261,7 +261,7 @@ def _pod_liveness(operator: LeaseEntry, publishers: list[LeaseEntry]) -> tuple[M
 
 
 def has_settled_readiness(ref: EntryRef, entries: Collection[LeaseEntry], now: float) -> bool:
-    """Return whether a port's readiness probe passed so long ago that the sidecar has checked it since."""
+    """Return whether a port's readiness probe passed long enough ago for the sidecar to recheck the port."""
     # The operator renews its lease as a whole, so ``last_heartbeat`` is the time when its entry was stored.
     return any(
         e.entry.probed and e.entry.ready and now - e.last_heartbeat >= _READINESS_SETTLING_TIME

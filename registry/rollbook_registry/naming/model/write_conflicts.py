@@ -6,7 +6,7 @@ an attached session, and finally to the lower ordinal. The losing replica gives 
 
 For plain HTTP clients, the later registration wins before terms are compared. During a network partition,
 heartbeats alone can make replicas take over a lease repeatedly, so a higher term does not imply newer data.
-For the same reason, a deregistration names the registration that it removed, and ends it in every term.
+For the same reason, a deregistration identifies the registration that it removed, and applies in every term.
 """
 
 from __future__ import annotations

@@ -203,7 +203,7 @@ class EntryTable:
                 self._pending_writes.mark_entry_changed(lease, lease_entry.ref)
 
     def confirm_closed_ports(self, lease: Lease, now: float) -> None:
-        """Stop trusting a pod's readiness probe for the ports that have not opened although it is ready.
+        """Stop trusting the readiness probe for any port that is still closed after its pod became ready.
 
         A sidecar cannot tell a wrong port from a slow start, because it does not know when its pod is ready.
         """

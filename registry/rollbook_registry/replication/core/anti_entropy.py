@@ -519,7 +519,7 @@ class AntiEntropy:
     def _apply_to_catalog(self, writes: list[LeaseWrite], origin: int, now: float) -> list[ReplicationResult]:
         results = self._catalog.replicated_writes.apply_lease_writes(writes, origin=origin, now=now)
         if ReplicationResult.DEREGISTERED in results:
-            # If the origin does not end such a lease after all, this replica must show it too.
+            # Check these leases again later. If the origin keeps one, this replica must apply it too.
             for write, result in zip(writes, results, strict=True):
                 if result is ReplicationResult.DEREGISTERED:
                     self._schedule_recheck(write.id, now)

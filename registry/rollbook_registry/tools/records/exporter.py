@@ -77,8 +77,8 @@ class Exporter:
         report: Receives warnings.
         uses_store_key: Whether to encrypt with the key that the registry writes with. The keys file can
             change long before the registry restarts, and scheduled backups must not switch keys early.
-        keeps_earlier: Whether the earlier export will be kept, so that a loss of records does no harm as long
-            as the store is the same and is not empty.
+        keeps_earlier: Whether the earlier export will be kept. If so, lost records do not block the export,
+            provided that the store is the same and is not empty.
         accepts_loss: Whether to export a store that appears to have lost records.
         accepts_damage: Whether to export damaged records, and the records of an unfinished import.
     """

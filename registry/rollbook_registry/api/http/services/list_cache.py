@@ -174,8 +174,8 @@ class EncodedListCache(Generic[Query]):
     ) -> bytes | None:
         """Return another form of the list ``data``, such as a compressed response, and cache it too.
 
-        The result is ``None`` if the list is not cached, or if another caller is still making the variant.
-        The work is therefore done at most once for each list, however many callers there are.
+        The result is ``None`` if the list is not cached, or if another caller is still building the variant.
+        Each variant is therefore built at most once per list, regardless of the number of callers.
         """
         cached = self._cached.get(key)
         if cached is None or cached.by_query.get(query) is not data:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.model.shared_networks import Machine
 
 MAX_COMPRESSED_AT_ONCE: Final = 256 * 1024
-"""A longer list is compressed in steps. A list of this size takes between 1 and 10 ms."""
+"""A longer list is compressed in steps. Compressing a list of this size takes between 1 and 10 ms."""
 
 _PUSH_ID_PARTS: Final = 5
 
@@ -56,7 +56,7 @@ class _CompressedPush(FullListFrame, CompressedMessage):
 
 
 class GrpcPushEncoder:
-    """Encodes pushes for subscribers that share a query, and agree on whether they accept gzip."""
+    """Encodes pushes for subscribers that have the same query and the same support for gzip."""
 
     def __init__(
         self, service_info_cache: ServiceInfoCache, query: ServiceInfoQuery, *, accepts_gzip: bool
@@ -109,7 +109,7 @@ class GrpcPushEncoder:
             push = FullListFrame(message)
         push.digest = digest_encoded_list(data)
         if self._query.is_for_bridge:
-            # A bridge looks for disabled instances after a push, so notify it of them, as Nacos does.
+            # A bridge reads the disabled instances after a push, so push when they change, as Nacos does.
             push.digest ^= self._service_info_cache.digest_disabled_instances(key)
         yield
         return push
