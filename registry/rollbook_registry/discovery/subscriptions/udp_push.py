@@ -114,6 +114,7 @@ class UdpSubscription:
         can_read: Checked before each push, because the client's credentials or roles may have been revoked.
         tokens: Tokens of the pushes that can still be acknowledged, oldest first.
         acked_token: The token of the list that the client is known to have, or 0.
+        needs_resend: Whether an older list may have replaced the acknowledged one since the last push.
         changed_at: Time of the earliest change included in the current push.
         pending_at: Time of the earliest change waiting for the next push, or ``None`` if there is none.
     """
@@ -126,6 +127,7 @@ class UdpSubscription:
     unanswered_pushes: int = 0
     tokens: dict[int, None] = field(default_factory=dict)
     acked_token: int = 0
+    needs_resend: bool = False
     changed_at: float = 0.0
     pending_at: float | None = None
 
@@ -299,14 +301,15 @@ class UdpSubscriptions:
             return
         subscription.unanswered_pushes = 0
         newest = next(reversed(subscription.tokens))
-        subscription.acked_token = token
         if token != newest:
+            subscription.needs_resend = True
             # Resend only once per stale token, because the acknowledgment may be spoofed.
             self._meter.count_push_outcome(UdpPushOutcome.STALE)
             del subscription.tokens[token], self._by_token[address, port, token]
             self._schedule_udp_push(subscription, self._clock())
             self._schedule_send()
         elif subscription in self._in_flight_since:
+            subscription.acked_token = token
             self._meter.count_push_outcome(UdpPushOutcome.ACKNOWLEDGED)
             self._meter.observe_push_time(self._clock() - subscription.changed_at)
             del self._in_flight_since[subscription]
@@ -342,8 +345,9 @@ class UdpSubscriptions:
             if not feed.is_current or (feed.data is None and not feed.is_oversized):
                 self._encode_feed(feed)
             subscription.pending_at = None
-            if subscription.acked_token == feed.token:
+            if subscription.acked_token == feed.token and not subscription.needs_resend:
                 continue
+            subscription.acked_token, subscription.needs_resend = 0, False
             if feed.data is None:
                 self._meter.count_push_outcome(UdpPushOutcome.TOO_LARGE)
                 continue

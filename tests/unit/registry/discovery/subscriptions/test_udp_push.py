@@ -111,6 +111,20 @@ def test_cached_datagrams_are_limited_in_size_and_encoded_again_for_a_retry():
     assert harness.take() == sent
 
 
+def test_a_stale_acknowledgment_causes_a_resend_even_if_the_newest_one_follows():
+    harness = UdpPushHarness()
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    for _ in range(2):
+        harness.now += 1
+        harness.change()
+        harness.take()
+    harness.ack(A, FIRST_TOKEN)
+    harness.ack(A, FIRST_TOKEN + 1)
+    for _ in range(2):  # The resend is retried like any other push.
+        assert harness.take() == [(A, FIRST_TOKEN + 1, "orders 2")]
+        harness.now += 1
+
+
 def test_changes_during_a_push_are_coalesced():
     harness = UdpPushHarness()
     harness.subscriptions.add_udp_subscription(ORDERS, *A)
