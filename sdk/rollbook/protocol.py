@@ -301,9 +301,15 @@ class PodDetails(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
         namespace: The Kubernetes namespace.
         workload: The pod's controller as kubectl names it, such as ``deployment/orders``.
         revision: The hash by which the controller identifies the pod's template.
-        template: A hash of the pod's spec. Unlike ``revision``, it is not changed by a restart.
+        template: Hashes of the parts of the pod's template, in the form ``name=hash,name=hash``.
         image_ids: A hash of the digests of the images, once all of them have been pulled.
+        created_at: The Unix time at which the pod was created, or was updated in place to its revision.
         ready_at: The Unix time at which the application became ready, or 0 if it is not ready.
+        started_at: The Unix time at which the application's running container started.
+        has_probe: Whether readiness depends on a probe or a gate, rather than only on a running container.
+        never_ran: Whether the pod is stuck or waiting at a step that no configuration can affect.
+        managed_by: The tool that deploys the workload, if ``kubectl rollout undo`` would conflict with it.
+        helm_release: The release as ``namespace/name``, if the Helm CLI has created this revision.
     """
 
     namespace: str
@@ -317,6 +323,11 @@ class PodDetails(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     created_at: float = 0.0
     ready_at: float = 0.0
     problem: PodProblem | None = None
+    started_at: float = 0.0
+    has_probe: bool = False
+    never_ran: bool = False
+    managed_by: str = ""
+    helm_release: str = ""
 
 
 class PodHealth(

@@ -550,7 +550,7 @@ async def test_a_rollout_sees_a_new_pod_that_reads_the_content_and_crashes_befor
     async def list_clients(**health):
         pods = {UID: PodHealth(uid=UID, **health)}
         scene.operator.report_pod_health(pods)
-        await until(lambda: scene.registry.server.configs.pod_health.describe_pods([UID]).pods == pods)
+        await until(lambda: scene.registry.server.usage.pod_health.describe_pods([UID]).pods == pods)
         found = await scene.as_operator("GET", "/configs/app.yaml/clients?namespace=shop")
         return [(c["protocol"], c["gray"], c["is_new"], c["health"]) for c in found["clients"]]
 

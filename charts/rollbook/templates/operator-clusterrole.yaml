@@ -19,6 +19,10 @@ rules:
   - apiGroups: [""]
     resources: ["nodes"]
     verbs: ["get", "list"]
+  # A workload's metadata shows whether Helm or another tool deploys it, and thus how to undo a bad rollout.
+  - apiGroups: ["apps"]
+    resources: ["deployments", "statefulsets", "daemonsets"]
+    verbs: ["get"]
   # The UID of this namespace identifies the cluster, so that the operator can recognize a registry that serves
   # another cluster.
   - apiGroups: [""]

@@ -14,6 +14,7 @@ from rollbook.model.identifiers import DEFAULT_GROUP
 from rollbook_common.kubernetes import debug_pods, pod_service_and_ports
 from rollbook_common.kubernetes import pods as kubernetes
 from rollbook_common.kubernetes.extra_services import parse_extra_services
+from rollbook_common.kubernetes.pods import has_finished, is_terminating
 from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
@@ -147,9 +148,9 @@ def _expected_ports(item: Mapping[str, Any], annotations: Mapping[str, str]) -> 
 
 
 def _summarize_state(item: Mapping[str, Any], ips: tuple[str, ...]) -> str:
-    if (item.get("status") or {}).get("phase") in {"Succeeded", "Failed"}:
+    if has_finished(item):
         return "finished"
-    if item["metadata"].get("deletionTimestamp"):
+    if is_terminating(item):
         return "terminating"
     if not ips:
         return "starting"

@@ -32,7 +32,7 @@ from rollbook_cli.services.missing_service_hints import add_hints, print_hints
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_cli.services.split import describe_split, format_split
 from rollbook_cli.services.tables_and_states import describe_outage, format_service_state, make_instance_rows
-from rollbook_cli.services.timeline import format_suspects
+from rollbook_cli.services.timeline import format_latest_changes, format_suspects
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.failures import POD_PROBLEMS, Failure
 from rollbook_common.api.outages import OutageReport
@@ -57,9 +57,9 @@ MAX_DETAILS: Final = 10
 async def describe_services(api: ApiClient, service: tuple[str, ...], output: str) -> None:
     """Show the details of a service or configuration.
 
-    For a service, the output shows its instances, settings and recent events, and explains why it is down or
-    failing, or why instances receive no traffic. The command accepts the same types as `rollbook get`, as in
-    `rollbook describe config orders.yaml`.
+    For a service, the output shows its instances, settings, latest changes and recent events, and explains
+    why it is down or failing, or why instances receive no traffic. The command accepts the same types as
+    `rollbook get`, as in `rollbook describe config orders.yaml`.
 
     Exits with code 1 if the registry knows nothing about a service.
     """
@@ -113,7 +113,7 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
         }
     with contextlib.suppress(RefusedError):  # Sidecars and older registries do not have this route.
         suspects = await api.fetch_json(f"{path}/suspects", Suspects)
-        if outage or suspects.failure:
+        if outage or suspects.failure or listed.instances or suspects.latest_changes:
             more["suspects"] = suspects
     if (private := await fetch_private_instances(api, name)).instances:
         more["private"] = private
@@ -162,11 +162,13 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
     state = format_service_state(count.healthy, count.instances, count.offline)
     if "private" in found and not instances:
         state = "no shared instances"
-    failure = found.get("suspects", Suspects()).failure
-    if failure:
+    leads = found.get("suspects", Suspects())
+    if failure := leads.failure:
         state = f"failing since {format_time(failure.since)} UTC: {failure.because}"
     lines = [f"Service:    {key.name}", f"Namespace:  {namespace}", f"Group:      {key.group}"]
     lines.append(f"State:      {describe_outage(outage) if outage else state}")
+    if count.healthy and not (outage or failure):
+        lines.append("            Health refers to the checks. Rollbook cannot see whether calls succeed.")
     if outage and outage.instances and not instances:
         lines.append(f"Last known: {', '.join(outage.instances)}")
     overrides = [
@@ -177,7 +179,12 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
     settings = {k: v for k, v in msgspec.to_builtins(found["settings"] or {}).items() if v not in (None, {})}
     sections = {
         "Failing pods": failure and _format_failing_pods(failure),
+        "Dependencies that failed first": "\n".join(
+            make_visible(f"{each.key} since {format_time(each.since)} UTC: {each.because}")
+            for each in leads.failed_dependencies
+        ),
         "Suspected changes": suspects,
+        "Latest changes": leads.recorded_since and format_latest_changes(leads),
         "Instances": instances and format_table(make_instance_rows(instances, WIDE), width=0),
         "Private instances": "private" in found and _format_private_instances(found["private"]),
         "Not receiving traffic": "\n".join(make_visible(f"{k}: {v}") for k, v in found["reasons"].items()),

@@ -1,4 +1,4 @@
-"""Implements ``rollbook timeline``, and formats the suspects of a failure for ``rollbook describe``."""
+"""Implements ``rollbook timeline``, and formats suspects and latest changes for ``rollbook describe``."""
 
 from __future__ import annotations
 
@@ -104,6 +104,8 @@ def _describe_action(entry: TimelineEntry) -> str:
     if entry.images:
         images = [", ".join(each) for each in (entry.previous_images, entry.images) if each]
         action += f" ({' -> '.join(images)})"
+    if entry.differences:
+        action += f" (changed: {', '.join(entry.differences)})"
     if entry.kind != CONFIG:
         return f"{entry.workload or entry.instance} {action}".strip()
     return (
@@ -138,7 +140,12 @@ def _describe_silence(replicas: list[int]) -> str:
 async def format_suspects(api: ApiClient, found: Suspects, since: float) -> str:
     """Describe the suspects of a failure that began at ``since``, with their diffs and remedies."""
     if found.suspects:
-        lines = ["The most likely change is first. The timing is a lead, not proof of the cause."]
+        lines = ["These are leads, not proven causes. The most likely change is first."]
+        if found.is_ambiguous:
+            lines = [
+                "A rollout and a configuration are both untested, so Rollbook cannot tell which one",
+                "is the cause. Try the remedies in order.",
+            ]
     elif found.recorded_since < since:
         lines = ["None found among the rollouts and the configurations that you can read."]
     else:
@@ -156,13 +163,35 @@ async def format_suspects(api: ApiClient, found: Suspects, since: float) -> str:
     return "\n".join(lines)
 
 
+def format_latest_changes(found: Suspects) -> str:
+    lines = []
+    for each in found.latest_changes:
+        mark = " (undone)" if each.is_undone else " (untested)" if each.is_untested else ""
+        lines.append(f"{format_time(each.change.at)} UTC  {_describe_change(each.change)}{mark}")
+        if each.is_untested and each.change.kind == CONFIG and not found.failure:
+            lines.append("  No container has started with it and become ready, so the next pod may fail.")
+            lines.append(f"  {_describe_remedy(each)}")
+    lines = lines or [f"None found since {format_time(found.recorded_since)} UTC."]
+    return "\n".join(map(make_visible, lines))
+
+
+def _describe_change(entry: TimelineEntry) -> str:
+    name = f"{entry.name} " if entry.kind == CONFIG else ""
+    return f"{name}{_describe_action(entry)}{entry.author and f' by {entry.author}'}"
+
+
 def _describe_suspect(suspect: Suspect, since: float) -> list[str]:
     entry = suspect.change
-    name = f"{entry.name} " if entry.kind == CONFIG else ""
     distance = format_count(round(abs(since - entry.at)), "second")
     order = "before the failure" if entry.at <= since else "after the failure began"
-    author, note = entry.author and f" by {entry.author}", entry.note and f": {entry.note}"
-    lines = [f"{name}{_describe_action(entry)}{author} {distance} {order}{note}"]
+    lines = [f"{_describe_change(entry)} {distance} {order}{entry.note and f': {entry.note}'}"]
+    if suspect.is_untested:
+        lines.append("  Untested: no container has started with it and become ready.")
+    elif suspect.is_cleared and not suspect.is_undone:
+        lines.append("  Cleared: a container has started with it and become ready.")
+    if entry.changes_only_metadata:
+        lines.append("  Only annotations or labels differ, so the cause may be a ConfigMap or a Secret,")
+        lines.append("  which `kubectl rollout undo` does not restore.")
     if entry.syntax_error:
         lines.append(f"  Syntax error: {entry.syntax_error}")
     if suspect.reached_healthy:
@@ -172,7 +201,7 @@ def _describe_suspect(suspect: Suspect, since: float) -> list[str]:
     return lines
 
 
-def _describe_remedy(suspect: Suspect) -> str:
+def _describe_remedy(suspect: Suspect) -> str:  # noqa: PLR0911  # one case per remedy
     entry = suspect.change
     scope = ["--namespace", entry.namespace, "--group", entry.group]
     if suspect.is_undone:
@@ -181,7 +210,10 @@ def _describe_remedy(suspect: Suspect) -> str:
         return f"To roll back: {suspect.command}"
     if entry.gray != FORMAL:
         return f"To stop it: rollbook config gray stop {shlex.join([entry.name, entry.gray, *scope])}"
-    if suspect.managed_by:
+    if suspect.working_revision:
+        tool = suspect.managed_by or "the tool that deploys this workload"
+        return f"Use {tool} to restore revision {suspect.working_revision}, which worked."
+    if suspect.managed_by and entry.kind == CONFIG:
         return f"Restore the content in {suspect.managed_by}, which manages it."
     if suspect.previous_version:
         arguments = shlex.join([entry.name, str(suspect.previous_version), *scope])

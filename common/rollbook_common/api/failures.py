@@ -20,6 +20,9 @@ POD_PROBLEMS: Final = {
 }
 """The words that follow the name of a pod, for each of its possible problems."""
 
+UNKNOWN_MANAGER: Final = "unknown"
+"""The ``managed_by`` of a pod whose workload the operator has not been able to read."""
+
 
 class FailingPod(msgspec.Struct, frozen=True, kw_only=True):
     """A pod whose `problem` is `crashed`, `cannot_start`, or `not_ready`.

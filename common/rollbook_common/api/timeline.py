@@ -21,7 +21,11 @@ ROLLOUT_UNDONE: Final = "rollout_undone"
 PODS_FAILING: Final = "pods_failing"
 
 SUSPECT_SECONDS: Final = 30 * 60
-"""The length of the period before a failure in which a change is considered a possible cause."""
+"""The length of the period before a failure in which even a cleared change is a suspect."""
+
+ANNOTATION: Final = "annotation "
+LABEL: Final = "label "
+RESTART_ANNOTATION: Final = ANNOTATION + "kubectl.kubernetes.io/restartedAt"
 
 
 class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,6 +36,8 @@ class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     A rollout is a new revision of a `workload`, such as `deployment/orders`. `name` is its service,
     and `action` is `rolled_out`, `restarted`, or `rollout_undone`. Only the images that differ are listed.
+    `differences` names the other parts of the pods that differ, such as `env` or `annotation
+    checksum/config`.
 
     For a service, `action` is `offline`, `online`, `split_changed`, `split_removed`, `pods_failing`, or the
     reason of an event, and `instance` is the key of the affected instance.
@@ -53,6 +59,16 @@ class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):
     workload: str = ""
     images: tuple[str, ...] = ()
     previous_images: tuple[str, ...] = ()
+    differences: tuple[str, ...] = ()
+
+    @property
+    def changes_only_metadata(self) -> bool:
+        """Whether a rollout has merely restarted the pods, which then read their ConfigMaps and Secrets."""
+        # Rollbook's own annotations configure the sidecar, so they can break a pod directly.
+        is_inert = all(
+            n.startswith((ANNOTATION, LABEL)) and "rollbook.io/" not in n for n in self.differences
+        )
+        return self.action == RESTARTED or (bool(self.differences) and is_inert and not self.images)
 
     @property
     def config(self) -> ConfigKey:
@@ -98,11 +114,15 @@ class Suspect(msgspec.Struct, kw_only=True):
     """A rollout or a configuration change that may have made a service fail.
 
     For a configuration, `previous_version` is the version to roll back to, or 0 if there is no safe one. If
-    `managed_by` names a ConfigMap or a bridge, the content must be restored there. For a rollout, `command`
-    undoes it, and is empty if no earlier revision is known to have worked.
+    `managed_by` names a ConfigMap or a bridge, the content must be restored there. For a rollout,
+    `working_revision` is the hash of the last revision that is known to have worked, and `command` returns to
+    it. If there is no suitable command, `managed_by` names the tool that deploys the workload, if it is
+    known.
 
-    `is_current` is false if another change has followed, and `is_undone` is true if the change was rolled
-    back. `reached_healthy` is true if the change also reached a service that is still healthy.
+    `is_cleared` is true if a container of the service has started with the change and become ready, and null
+    if that is unknown. `is_current` is false if another change has followed, and `is_undone` is true if the
+    change was rolled back. `reached_healthy` is true if the change also reached a service that is still
+    healthy.
     """
 
     change: TimelineEntry
@@ -112,13 +132,22 @@ class Suspect(msgspec.Struct, kw_only=True):
     reached_healthy: bool = False
     managed_by: str = ""
     command: str = ""
+    working_revision: str = ""
+    is_cleared: bool | None = None
+
+    @property
+    def is_untested(self) -> bool:
+        return self.is_cleared is False and not self.is_undone
 
 
 class Suspects(msgspec.Struct, kw_only=True):
     """The changes that may have caused a `failure`, most likely first. They are leads, not proven causes.
 
-    The list has at most one entry for each configuration and workload, and is empty if the service is not
-    failing. It can lack changes from before `recorded_since`, which is usually the last restart, and changes
+    The list has at most one entry for each configuration and revision, and is empty if the service is not
+    failing. `failed_dependencies` lists the services that it calls, directly or indirectly, and that began to
+    fail first, starting with the earliest. `latest_changes` is set even if the service is not failing.
+
+    The lists can lack changes from before `recorded_since`, which is usually the last restart, and changes
     whose clients were connected to one of the `silent_replicas`.
     """
 
@@ -126,3 +155,10 @@ class Suspects(msgspec.Struct, kw_only=True):
     recorded_since: float = 0.0
     silent_replicas: list[int] = []
     failure: Failure | None = None
+    failed_dependencies: list[Failure] = []
+    latest_changes: list[Suspect] = []
+
+    @property
+    def is_ambiguous(self) -> bool:
+        """Whether a rollout and a configuration are both untested, so that either can be the cause."""
+        return {each.change.kind for each in self.suspects if each.is_untested} == {CONFIG, ROLLOUT}

@@ -10,6 +10,7 @@ import posixpath
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
+from rollbook_common.kubernetes.pods import is_active
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,8 +28,7 @@ def find_missing_configs(pod: Mapping[str, Any]) -> str:
     metadata, spec = pod["metadata"], pod.get("spec") or {}
     annotations = metadata.get("annotations") or {}
     requested = _split_list(annotations.get("rollbook.io/configs", ""))
-    is_finished = (pod.get("status") or {}).get("phase") in {"Succeeded", "Failed"}
-    if not requested or is_finished or metadata.get("deletionTimestamp"):
+    if not requested or not is_active(pod):
         return ""
     containers = {c.get("name"): c for kind in ("containers", "initContainers") for c in spec.get(kind) or []}
     containers.pop(GUARD_CONTAINER, None)

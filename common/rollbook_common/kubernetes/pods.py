@@ -1,11 +1,11 @@
-"""Extracts addresses and readiness from pod objects.
+"""Decides the state of a pod: its addresses, whether it is ready, and whether it has stopped.
 
-The operator, the webhook and ``rollbook diff`` share these pure functions so that they interpret pods in the
-same way.
+All programs share these pure functions, so that they interpret pods in the same way.
 """
 
 from __future__ import annotations
 
+import datetime as dt
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -26,6 +26,47 @@ def pod_addresses(status: Mapping[str, Any]) -> tuple[str, ...]:
     """Return all IP addresses of a pod, starting with the primary address."""
     listed = tuple(str(item["ip"]) for item in status.get("podIPs") or [] if item.get("ip"))
     return listed or ((str(status["podIP"]),) if status.get("podIP") else ())
+
+
+def has_finished(pod: Mapping[str, Any]) -> bool:
+    """Return whether the pod has stopped for good. An evicted pod stays in this state until it is deleted."""
+    return (pod.get("status") or {}).get("phase") in {"Succeeded", "Failed"}
+
+
+def is_terminating(pod: Mapping[str, Any]) -> bool:
+    return bool(pod["metadata"].get("deletionTimestamp"))
+
+
+def is_active(pod: Mapping[str, Any]) -> bool:
+    """Return whether the pod is starting or running, and is not being deleted."""
+    return not has_finished(pod) and not is_terminating(pod)
+
+
+def has_completed(pod: Mapping[str, Any]) -> bool:
+    """Return whether a pod such as that of a Job has succeeded, even if its sidecar is still stopping."""
+    status = pod.get("status") or {}
+    # Even a successful exit can trigger a RestartAllContainers rule, in which case the pod runs again.
+    if _condition_statuses(pod).get("AllContainersRestarting") == "True" or status.get("phase") == "Pending":
+        return False
+    states = [each.get("state") or {} for each in status.get("containerStatuses") or ()]
+    exit_codes = {(state.get("terminated") or {}).get("exitCode") for state in states}
+    return exit_codes == {0} and pod["spec"].get("restartPolicy", "Always") != "Always"
+
+
+def has_lost_readiness(pod: Mapping[str, Any]) -> bool:
+    """Return whether an unready pod was ready earlier, even if that was before the operator started.
+
+    The kubelet adds the Ready condition at the pod's ``startTime``. If the condition has changed since then
+    and is false now, it must have been true in between.
+    """
+    status = pod.get("status") or {}
+    ready: Mapping[str, str] = next((c for c in status.get("conditions") or [] if c["type"] == "Ready"), {})
+    if not (status.get("startTime") and ready.get("lastTransitionTime")):
+        return False
+    elapsed = dt.datetime.fromisoformat(ready["lastTransitionTime"]) - dt.datetime.fromisoformat(
+        status["startTime"]
+    )
+    return elapsed.total_seconds() > 1  # both timestamps are truncated to whole seconds
 
 
 def is_pod_ready(pod: Mapping[str, Any]) -> bool:

@@ -16,7 +16,14 @@ import msgspec
 from rollbook.model import Entry, identifiers
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX
-from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, awaits_readiness_gate, is_pod_ready, pod_addresses
+from rollbook_common.kubernetes.pods import (
+    NOT_LISTED_KEY,
+    awaits_readiness_gate,
+    has_finished,
+    is_pod_ready,
+    is_terminating,
+    pod_addresses,
+)
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.excluded_pods import (
     REASON_DEBUG_COPY,
@@ -199,9 +206,9 @@ def compute_desired_state(
     # Check for termination before validating the annotations, because a sidecar or SDK client may have
     # registered the pod even if they are invalid.
     if registers_itself or given.get(pod_annotations.REGISTER, "").strip() == "true":
-        if status.get("phase") in {"Succeeded", "Failed"}:
+        if has_finished(pod):
             return result(PodState.GONE, "finished")
-        if metadata.get("deletionTimestamp"):
+        if is_terminating(pod):
             return result(PodState.TERMINATING, "terminating")
     try:
         reason, services, problems = _compute_entries(pod, zone, region, default_namespace, ips)

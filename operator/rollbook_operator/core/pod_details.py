@@ -1,29 +1,35 @@
-"""Reads a pod's workload and revision, and decides when the pod is failing.
+"""Builds the operator's report on a pod's health, and decides when the pod is failing.
 
-Everything comes from the pod object, so the operator needs no permission to read workloads. A pod can begin
-or cease to fail merely because time passes. Each problem therefore includes the period in which it is a
-failure, and the registry compares that period with its clock.
+A pod can begin or cease to fail merely because time passes. Each problem therefore includes the period in
+which it is a failure, and the registry compares that period with its clock.
 """
 
 from __future__ import annotations
 
 import datetime as dt
-import hashlib
-import re
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from rollbook.protocol import PodDetails, PodProblem
+from rollbook.protocol import PodDetails, PodHealth, PodProblem
 from rollbook_common.api.failures import CANNOT_START, CRASHED, NOT_READY
-from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS
+from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
-from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_common.kubernetes.pod_report_format import ReportedState
-from rollbook_common.kubernetes.pods import awaits_readiness_gate
-from rollbook_operator.core.pod_annotations import METADATA_PREFIX, PREFIX, parse_annotations
-from rollbook_operator.core.pod_report_builder import has_lost_readiness, read_pod_state
+from rollbook_common.kubernetes.pods import (
+    awaits_readiness_gate,
+    count_restarts,
+    has_completed,
+    has_finished,
+    has_lost_readiness,
+    is_pod_ready,
+    is_terminating,
+)
+from rollbook_operator.core.application_containers import find_main_container
+from rollbook_operator.core.pod_annotations import parse_annotations
+from rollbook_operator.core.pod_report_builder import read_pod_state
+from rollbook_operator.core.pod_workloads import find_workload, hash_template, hash_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -51,87 +57,108 @@ _MAX_IMAGE_LENGTH: Final = 300
 _ORDINARY_WAITS: Final = frozenset(
     {"", "ContainerCreating", "PodInitializing", "RestartingAllContainers", "CrashLoopBackOff"}
 )
-_REPLICA_SET_OWNERS: Final = {"pod-template-hash": "deployment", "rollouts-pod-template-hash": "rollout"}
-_TEMPLATE_FIELDS: Final = ("volumes", "serviceAccountName", "securityContext", "nodeSelector", "tolerations")
-_OWN_ANNOTATIONS: Final = (PREFIX, METADATA_PREFIX, SERVICES_PREFIX)
-_TOKEN_VOLUME: Final = re.compile(r"kube-api-access-\w+")
+_WATCH_DELAY: Final = 5.0
+"""The longest expected time between a change to a pod and the operator's evaluation of it, in seconds."""
 
 
-def read_pod_details(pod: _Object, default_namespace: str) -> PodDetails | None:
-    """Return the details of a pod, or ``None`` for a pod that is expected to exit, such as that of a Job."""
+def read_pod_health(
+    pod: _Object, default_namespace: str, previous: PodDetails | None = None, now: float = 0.0
+) -> PodHealth:
+    """Return the report on a pod, given the details that were last reported for it."""
+    # OpenKruise updates a pod in place, by changing its revision and restarting its containers. From then on,
+    # it is treated as a new pod.
+    created_at = previous.created_at if previous else 0.0
+    if previous and previous.revision != find_workload(pod["metadata"])[1]:
+        created_at = max(now - _WATCH_DELAY, previous.started_at + 1, created_at + 1)
+    return PodHealth(
+        uid=pod["metadata"]["uid"],
+        ready=is_pod_ready(pod),
+        restarts=count_restarts(pod),
+        # A Job's pod becomes unready when it completes, which is not a failure.
+        terminating=has_completed(pod) or is_terminating(pod),
+        details=read_pod_details(pod, default_namespace, created_at),
+    )
+
+
+def read_pod_details(pod: _Object, default_namespace: str, created_at: float = 0.0) -> PodDetails | None:
+    """Return the details of a pod, or ``None`` if it has finished or is expected to, like that of a Job."""
     metadata, spec = pod["metadata"], pod.get("spec") or {}
-    if spec.get("restartPolicy", "Always") != "Always" or not spec.get("containers") or is_debug_copy(pod):
+    is_long_running = spec.get("restartPolicy", "Always") == "Always" and not is_debug_copy(pod)
+    if not is_long_running or not spec.get("containers") or has_finished(pod):
         return None
-    workload, revision = _find_workload(metadata)
+    workload, revision = find_workload(metadata)
     containers = [
         each
         for each in (*spec["containers"], *(spec.get("initContainers") or ()))
         if each.get("name") not in INJECTED_CONTAINERS and not is_mesh_proxy(each)
     ]
     status, names = pod.get("status") or {}, {each.get("name") for each in containers}
-    statuses = [*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ())]
-    statuses = [each for each in statuses if each.get("name") in names]
+    everything = [*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ())]
+    by_name = {each.get("name"): each for each in everything}
+    statuses = [each for each in everything if each.get("name") in names]
     image_ids = [each.get("imageID") or "" for each in statuses]
     is_ready = read_pod_state(pod) is ReportedState.READY and not awaits_readiness_gate(pod)
     config = parse_annotations(pod, default_namespace)
+    original = _parse_time(metadata.get("creationTimestamp"))
+    updated_at = created_at if created_at > original else 0.0
+    problem = _find_problem(pod, statuses, updated_at, is_ready=is_ready)
+    main = by_name.get(find_main_container(metadata, spec), {})
+    started_at = _parse_time(_get_state(main, "running").get("startedAt"))
+    if started_at < updated_at:
+        is_ready = False  # The container of the previous revision is still running.
+    has_probe = any(each.get("readinessProbe") or each.get("startupProbe") for each in containers)
     return PodDetails(
         namespace=metadata["namespace"],
         name=metadata["name"],
         rollbook_namespace=default_namespace if isinstance(config, list) else config.namespace,
         workload=workload,
         revision=revision,
-        template=_hash_template(pod, containers, revision),
+        template=hash_template(pod, containers, revision),
         images=tuple(each.get("image", "")[:_MAX_IMAGE_LENGTH] for each in containers[:_MAX_IMAGES]),
-        image_ids=_hash_text(" ".join(image_ids)) if image_ids and all(image_ids) else "",
-        created_at=_parse_time(metadata.get("creationTimestamp")),
+        image_ids=hash_text(" ".join(image_ids)) if image_ids and all(image_ids) else "",
+        created_at=updated_at or original,
         ready_at=_parse_time(_find_condition(pod, "Ready").get("lastTransitionTime")) if is_ready else 0.0,
-        problem=_find_problem(pod, statuses, is_ready=is_ready),
+        problem=problem,
+        started_at=started_at,
+        has_probe=has_probe or bool(spec.get("readinessGates")),
+        never_ran=_has_never_run(problem, statuses, by_name.get(SIDECAR_CONTAINER, {})),
     )
 
 
-def _hash_template(pod: _Object, containers: list[_Object], revision: str) -> str:
-    """Hash a pod's spec, without the parts that differ between pods even if nobody has changed the spec."""
-    # The drain hook contains a random secret.
-    without_hooks = [{**each, "lifecycle": None} for each in containers]
-    # Rollbook's annotations configure the sidecar, so changing one can break a pod. Other annotations are
-    # omitted, because `kubectl rollout restart` and network plugins write them.
-    annotations = pod["metadata"].get("annotations") or {}
-    requested = {name: value for name, value in annotations.items() if name.startswith(_OWN_ANNOTATIONS)}
-    parts = [without_hooks, requested, *map(pod["spec"].get, _TEMPLATE_FIELDS)]
-    text = msgspec.json.encode(parts, order="sorted").decode()
-    # A StatefulSet's volume claims contain the pod's name, and tracing agents inject the ReplicaSet's name.
-    text = text.replace(pod["metadata"]["name"], "").replace(revision, "")
-    return _hash_text(_TOKEN_VOLUME.sub("", text))
+def _has_never_run(problem: PodProblem | None, statuses: list[_Object], sidecar: _Object) -> bool:
+    if problem is not None and problem.kind == CANNOT_START:
+        return problem.detail != "PostStartHookError"  # The container was running while its hook failed.
+    if problem is not None and problem.detail == "StartError":
+        return True  # The container runtime could not execute the command.
+    # A sidecar delays the application until its configuration files are complete, so a configuration can be
+    # the reason for that wait.
+    awaits_files = _has_run(sidecar) and not sidecar.get("started")
+    return not awaits_files and not any(map(_has_run, statuses))
 
 
-def _find_workload(metadata: _Object) -> tuple[str, str]:
-    """Return the workload as kubectl names it, and the hash that identifies its revision."""
-    labels = metadata.get("labels") or {}
-    owner = next((each for each in metadata.get("ownerReferences") or () if each.get("controller")), None)
-    if owner is None:
-        return f"pod/{metadata['name']}", ""
-    for label, kind in _REPLICA_SET_OWNERS.items():
-        if owner["kind"] == "ReplicaSet" and label in labels:
-            return f"{kind}/{owner['name'].removesuffix('-' + labels[label])}", labels[label]
-    revision = labels.get("controller-revision-hash", "").rpartition("-")[2]
-    return f"{owner['kind'].lower()}/{owner['name']}"[:_MAX_IMAGE_LENGTH], revision
+def _has_run(status: _Object) -> bool:
+    return bool(_get_state(status, "running") or _get_state(status, "terminated") or status.get("lastState"))
 
 
-def _find_problem(pod: _Object, statuses: list[_Object], *, is_ready: bool) -> PodProblem | None:
-    created_at = _parse_time(pod["metadata"].get("creationTimestamp"))
-    changed_at = _parse_time(_find_condition(pod, "Ready").get("lastTransitionTime")) or created_at
+def _find_problem(
+    pod: _Object, statuses: list[_Object], updated_at: float, *, is_ready: bool
+) -> PodProblem | None:
+    created_at = updated_at or _parse_time(pod["metadata"].get("creationTimestamp"))
+    changed_at = max(_parse_time(_find_condition(pod, "Ready").get("lastTransitionTime")), created_at)
     for status in statuses:
         if (reason := _get_state(status, "waiting").get("reason", "")) not in _ORDINARY_WAITS:
             return PodProblem(kind=CANNOT_START, detail=reason, at=changed_at)
 
-    crash = max(filter(None, map(_find_crash, statuses)), key=lambda each: each.at, default=None)
+    crashes = [crash for each in statuses if (crash := _find_crash(each, updated_at))]
+    crash = max(crashes, key=lambda each: each.at, default=None)
     if is_ready:
         return crash
     # If the pod has been unready ever since the crash, it has not recovered, however long ago that was.
     if crash is not None and (not crash.fails_until or changed_at < crash.fails_until):
         return msgspec.structs.replace(crash, fails_until=0.0)
     if has_lost_readiness(pod):
-        return PodProblem(kind=NOT_READY, at=changed_at, fails_from=changed_at + MAX_UNREADY_TIME)
+        due = max(changed_at + MAX_UNREADY_TIME, updated_at + MAX_WARM_UP)
+        return PodProblem(kind=NOT_READY, at=changed_at, fails_from=due)
     return _describe_slow_start(pod, statuses, created_at)
 
 
@@ -155,14 +182,14 @@ def _describe_slow_start(pod: _Object, statuses: list[_Object], created_at: floa
     return PodProblem(kind=NOT_READY, at=started_at, fails_from=started_at + delay + MAX_WARM_UP)
 
 
-def _find_crash(status: _Object) -> PodProblem | None:
+def _find_crash(status: _Object, updated_at: float) -> PodProblem | None:
     """Return a container's latest exit. Any exit code counts, because a failed liveness probe can cause 0."""
     current = _get_state(status, "terminated")
     if current and status.get("ready"):
         return None  # This is an init container that has completed.
     ended = current or (status.get("lastState") or {}).get("terminated")
-    if not ended:
-        return None
+    if not ended or _parse_time(ended.get("startedAt")) < updated_at:
+        return None  # The container has never exited, or an update in place has replaced it.
     reason = ended.get("reason") or "Error"
     restarted_at = _parse_time(_get_state(status, "running").get("startedAt"))
     return PodProblem(
@@ -184,7 +211,3 @@ def _find_condition(pod: _Object, name: str) -> _Object:
 
 def _parse_time(text: str | None) -> float:
     return dt.datetime.fromisoformat(text).timestamp() if text else 0.0
-
-
-def _hash_text(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:12]

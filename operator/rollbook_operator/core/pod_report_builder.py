@@ -20,7 +20,13 @@ from rollbook_common.kubernetes.pod_report_format import (
     ReportedState,
     make_pod_report,
 )
-from rollbook_common.kubernetes.pods import are_other_gates_open, count_restarts, is_pod_ready, pod_addresses
+from rollbook_common.kubernetes.pods import (
+    are_other_gates_open,
+    count_restarts,
+    is_pod_ready,
+    is_terminating,
+    pod_addresses,
+)
 from rollbook_operator.core.application_containers import list_application_candidates
 from rollbook_operator.core.pod_annotations import (
     LINGER,
@@ -60,27 +66,11 @@ def read_timestamp(pod: Mapping[str, Any], field: str) -> float:
 
 
 def read_pod_state(pod: Mapping[str, Any]) -> ReportedState:
-    if pod["metadata"].get("deletionTimestamp"):
+    if is_terminating(pod):
         return ReportedState.DRAINING
     if is_debug_copy(pod):
         return ReportedState.DEBUG_COPY
     return ReportedState.READY if is_pod_ready(pod) or _is_application_ready(pod) else ReportedState.UNREADY
-
-
-def has_lost_readiness(pod: Mapping[str, Any]) -> bool:
-    """Return whether an unready pod was ready earlier, even if that was before the operator started.
-
-    The kubelet adds the Ready condition at the pod's ``startTime``. If the condition has changed since then
-    and is false now, it must have been true in between.
-    """
-    status = pod.get("status") or {}
-    ready: Mapping[str, str] = next((c for c in status.get("conditions") or [] if c["type"] == "Ready"), {})
-    if not (status.get("startTime") and ready.get("lastTransitionTime")):
-        return False
-    elapsed = dt.datetime.fromisoformat(ready["lastTransitionTime"]) - dt.datetime.fromisoformat(
-        status["startTime"]
-    )
-    return elapsed.total_seconds() > 1  # both timestamps are truncated to whole seconds
 
 
 def _is_application_ready(pod: Mapping[str, Any]) -> bool:

@@ -24,22 +24,23 @@ from rollbook.model import check_local_entry
 from rollbook.protocol import GonePod, PodHealth
 from rollbook_common.kubernetes.debug_pods import has_no_owner_or_labels
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
-from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, count_restarts, is_pod_ready
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, has_lost_readiness
 from rollbook_common.program.pacing import Pacer
 from rollbook_operator import retry
 from rollbook_operator.core import desired_state, pod_annotations
 from rollbook_operator.core.desired_state import PodState, diff_entries
 from rollbook_operator.core.excluded_pods import explain_incomplete_exclusion
 from rollbook_operator.core.pod_annotations import list_webhook_warnings
-from rollbook_operator.core.pod_details import MAX_START_TIME, read_pod_details
+from rollbook_operator.core.pod_details import MAX_START_TIME
 from rollbook_operator.core.pod_entries import sidecar_services
-from rollbook_operator.core.pod_report_builder import has_lost_readiness, read_timestamp
+from rollbook_operator.core.pod_report_builder import read_timestamp
 from rollbook_operator.kube_clients.event_recorder import (
     BAD_ANNOTATION,
     BAD_REGISTRATION,
     REGISTRATION_REFUSED,
     ObjectReference,
 )
+from rollbook_operator.pods.health_reporter import HealthReporter
 from rollbook_operator.pods.missing_configs import explain_missing_configs
 from rollbook_operator.pods.missing_sidecar import explain_missing_sidecar
 
@@ -206,6 +207,7 @@ class PodController:
     ) -> None:
         self._registry = registry
         self._cluster = cluster
+        self._health = HealthReporter(cluster, registry.report_pod_health)
         self._event_recorder = event_recorder
         self._gates = gates
         self._nacos_pods = nacos_pods
@@ -328,6 +330,7 @@ class PodController:
                 self._progress.set()
                 await pacer.pause_if_due()
         finally:
+            self._health.cancel_lookups()
             for task in self._tasks:
                 task.cancel()
 
@@ -368,6 +371,9 @@ class PodController:
             self._registry.fence_pods(*changes.fence)
         if changes.drop:
             self._registry.remove(*changes.drop)
+        for uid, health in changes.health.items():
+            if health is None:
+                self._health.forget_pod(uid)
         if changes.health:
             self._registry.report_pod_health(changes.health)
 
@@ -414,15 +420,13 @@ class PodController:
         self._finish_if_confirmed(uid)
         self._report_injection_problems(observed.pod, known, desired)
         self._report_incomplete_exclusion(observed.pod, known, desired)
-        known.starting_since = _read_starting_time(observed.pod)
         # A rollout needs the health of every pod that can read configurations, even if it has no instances.
-        changes.health[uid] = self._describe_health(observed.pod) if desired.uses_rollbook else None
+        namespace = self._namespace_rules.default_registry_namespace(metadata["namespace"])
+        health = changes.health[uid] = self._health.describe_pod(observed.pod, namespace)
+        known.starting_since = _read_starting_time(observed.pod, health)
         if not desired.uses_rollbook:
+            changes.health[uid] = None
             del self.pods[uid]
-
-    def _describe_health(self, pod: Mapping[str, Any]) -> PodHealth:
-        namespace = self._namespace_rules.default_registry_namespace(pod["metadata"]["namespace"])
-        return msgspec.structs.replace(_read_health(pod), details=read_pod_details(pod, namespace))
 
     def _report_injection_problems(
         self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState
@@ -669,35 +673,12 @@ def _keep_invalid_services(desired: DesiredState, known: TrackedPod, pod: Mappin
     return dataclasses.replace(desired, entries=desired.entries + entries, services=services)
 
 
-def _read_starting_time(pod: Mapping[str, Any]) -> float:
+def _read_starting_time(pod: Mapping[str, Any], health: PodHealth) -> float:
     annotations = pod["metadata"].get("annotations") or {}
     if pod_annotations.NACOS_CLIENT not in annotations and pod_annotations.CONFIGS not in annotations:
         return 0.0
-    health = _read_health(pod)
     has_started = health.ready or health.restarts or health.terminating or has_lost_readiness(pod)
     return 0.0 if has_started else read_timestamp(pod, "creationTimestamp")
-
-
-def _has_completed(pod: Mapping[str, Any]) -> bool:
-    status = pod.get("status") or {}
-    # Even a successful exit can trigger a RestartAllContainers rule, in which case the pod runs again.
-    conditions = {each["type"]: each["status"] for each in status.get("conditions") or ()}
-    if conditions.get("AllContainersRestarting") == "True" or status.get("phase") == "Pending":
-        return False
-    states = [each.get("state") or {} for each in status.get("containerStatuses") or ()]
-    exit_codes = {(state.get("terminated") or {}).get("exitCode") for state in states}
-    return exit_codes == {0} and pod["spec"].get("restartPolicy", "Always") != "Always"
-
-
-def _read_health(pod: Mapping[str, Any]) -> PodHealth:
-    metadata = pod["metadata"]
-    return PodHealth(
-        uid=metadata["uid"],
-        ready=is_pod_ready(pod),
-        restarts=count_restarts(pod),
-        # A Job's pod becomes unready when it completes, which is not a failure.
-        terminating=_has_completed(pod) or bool(metadata.get("deletionTimestamp")),
-    )
 
 
 def _is_not_listed(desired: DesiredState) -> bool:

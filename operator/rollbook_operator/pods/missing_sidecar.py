@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from rollbook_common.kubernetes.pods import is_active
 from rollbook_operator.core.injection_obstacles import find_obstacle, find_sidecar
 from rollbook_operator.core.pod_annotations import INJECT, MANAGED_LABEL, NO_SIDECAR, parse_annotations
 
@@ -30,8 +31,7 @@ def explain_missing_sidecar(pod: Mapping[str, Any], *, expect_sidecars: bool) ->
     metadata, spec = pod["metadata"], pod.get("spec") or {}
     if note := (metadata.get("annotations") or {}).get(NO_SIDECAR):
         return str(note)
-    is_finished = (pod.get("status") or {}).get("phase") in {"Succeeded", "Failed"}
-    if find_sidecar(spec) is not None or is_finished or metadata.get("deletionTimestamp"):
+    if find_sidecar(spec) is not None or not is_active(pod):
         return ""
     config = parse_annotations(pod)
     # Invalid annotations and missing configuration files have their own Events.

@@ -42,6 +42,10 @@ class ClusterReader:
         """Fetch the current state of a pod with a quorum read. Return ``None`` if it does not exist."""
         return await self._get_or_none(f"/api/v1/namespaces/{namespace}/pods/{name}")
 
+    async def get_metadata(self, path: str) -> Mapping[str, Any]:
+        metadata: Mapping[str, Any] = (await self._kube.get(path, accept=ACCEPT_METADATA))["metadata"]
+        return metadata
+
     async def list_objects(
         self, path: str, *, metadata_only: bool = False, **query: Any
     ) -> AsyncIterator[dict[str, Any]]:

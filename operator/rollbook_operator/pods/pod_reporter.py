@@ -22,12 +22,12 @@ from rollbook_common.kubernetes.pod_report_format import (
     get_reported_pod,
     is_pod_report,
 )
+from rollbook_common.kubernetes.pods import has_lost_readiness
 from rollbook_operator.core.desired_state import diff_entries
 from rollbook_operator.core.pod_annotations import NACOS_CLIENT, READINESS_GATE
 from rollbook_operator.core.pod_report_builder import (
     create_pod_reports,
     find_setup_problems,
-    has_lost_readiness,
     is_nacos_pod,
     read_pod_state,
     read_timestamp,

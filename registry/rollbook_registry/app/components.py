@@ -157,7 +157,7 @@ class RegistryComponents:
         self.revocations = Revocations(self.logins.check_identity)
         self.record_service.listeners.append(self.revocations.note_changes)
         self.long_polls = LongPolls(settings.max_long_polls, self.revocations)
-        self.sessions = SessionServer(self.api, self.revocations, self.configs)
+        self.sessions = SessionServer(self.api, self.revocations, self.configs, self.usage.pod_health)
         self.roles = RoleService(settings, self.auth_records, self.record_service)
         self.connection_monitor = ConnectionMonitor(
             settings,

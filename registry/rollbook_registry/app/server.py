@@ -206,6 +206,7 @@ class RegistryServer(RegistryComponents):
         self._start_task(self.configs.broken.run_checks(), "syntax checks")
         self._start_task(self.usage.record_changes(), "usage")
         self._start_task(self.usage.record_new_listeners(), "usage of new listeners")
+        self._start_task(self.usage.record_calls(), "calls between services")
         self._start_task(self.usage.track_workloads(), "workloads")
         if self.backups is not None:
             self._start_task(self.backups.run(), "backups")

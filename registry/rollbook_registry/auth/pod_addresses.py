@@ -9,7 +9,7 @@ from urllib.parse import quote
 import aiohttp
 import structlog
 
-from rollbook_common.kubernetes.pods import pod_addresses
+from rollbook_common.kubernetes.pods import has_finished, pod_addresses
 from rollbook_registry.auth.api_server_client import ApiServerError
 
 if TYPE_CHECKING:
@@ -52,8 +52,7 @@ class PodAddressLookup:
                     pod = await self._api.get(path)
                     status = pod.get("status") or {}
                     # A token can outlive its pod, whose name and address may then be reused.
-                    has_finished = status.get("phase") in {"Succeeded", "Failed"}
-                    if has_finished or pod["metadata"]["uid"] != identity.pod_uid:
+                    if has_finished(pod) or pod["metadata"]["uid"] != identity.pod_uid:
                         return ()
                     if addresses := pod_addresses(status):
                         return addresses

@@ -23,7 +23,6 @@ from rollbook_registry.configs.core.delivery_status import MAX_LISTED_PROBLEMS, 
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.configs.core.key_index import KeyIndexCache
 from rollbook_registry.configs.core.listener_reports import describe_listeners, list_client_configs
-from rollbook_registry.configs.core.pod_health import PodHealthTable
 from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, find_unreadable_configs
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.counts_per_namespace import ReadableCounts
@@ -119,7 +118,6 @@ class ConfigCenter:
             may_be_stale=lambda: record_service.is_unconfirmed,
         )
         self.deliveries = Deliveries(clock)
-        self.pod_health = PodHealthTable(clock)
         self.broken = BrokenContent(self.catalog, wall=wall)
         self.writer = ConfigWriter(
             self.catalog,

@@ -4,41 +4,55 @@ from __future__ import annotations
 
 import contextlib
 import math
-from typing import TYPE_CHECKING
+import sys
+from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
-from rollbook_common.api.failures import FailureReport
+from rollbook_common.api.failures import UNKNOWN_MANAGER, FailureReport
 from rollbook_common.api.timeline import CONFIG, PODS_FAILING, Suspect, Suspects
 from rollbook_common.program.pacing import paced, run_paced
 from rollbook_registry.auth.core.config_access import is_dubbo_metadata
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
 from rollbook_registry.discovery.outage_detection import is_available
-from rollbook_registry.incidents.core.failing_services import find_failing_services
+from rollbook_registry.incidents.core.failing_services import Cascades, find_failing_services
+from rollbook_registry.incidents.core.reports import UsageQuestion
 from rollbook_registry.incidents.core.suspect_rules import (
+    MAX_SUSPECTS,
     MAX_VERSIONS,
-    choose_rollout,
+    FailureTimes,
+    choose_rollouts,
     choose_version,
     rank_suspects,
 )
+from rollbook_registry.incidents.core.undo_commands import make_undo_command
+from rollbook_registry.incidents.core.workloads import list_main_services
 from rollbook_registry.incidents.timeline_entries import describe_change, describe_workload_event
 from rollbook_registry.incidents.usage import merge_periods
-from rollbook_registry.replication.client_reports import UsageQuestion
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.api.failures import FailingPod, Failure
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.incidents.core.failing_services import FailingService
-    from rollbook_registry.incidents.core.suspect_rules import FailureTimes
+    from rollbook_registry.incidents.core.reports import (
+        UsageReport,
+        WorkloadEvent,
+        WorkloadEvidence,
+        WorkloadReport,
+    )
     from rollbook_registry.incidents.usage import ServiceUsage
     from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.replication.client_reports import UsageReport, WorkloadEvent, WorkloadReport
     from rollbook_registry.replication.replicator import Replication
+
+MAX_LATEST_CHANGES: Final = 5
+MAX_DEPENDENCIES: Final = 5
+_END_OF_TIME: Final = sys.float_info.max
 
 
 class SuspectFinder:
@@ -51,66 +65,124 @@ class SuspectFinder:
         self._replication = replication
 
     async def explain_failures(
-        self,
-        viewer: ClientIdentity,
-        can_read: ServiceFilter,
-        *,
-        namespace: str = "",
-        service: ServiceKey | None = None,
-        limit: int,
+        self, viewer: ClientIdentity, can_read: ServiceFilter, *, namespace: str = "", limit: int
     ) -> tuple[FailureReport, dict[ServiceKey, Suspects]]:
-        """Return the failures that the viewer can read, and the suspects of the first ``limit`` failures."""
-        answer = await self._usage.ask_replicas(self._replication, UsageQuestion(workloads=True))
+        """Return the failures that the viewer can read, and the suspects of the first ``limit`` failures.
+
+        The failures are sorted newest first, except that the roots of cascades precede the others.
+        """
+        answer = await self._ask(UsageQuestion(workloads=True))
+        everywhere = await run_paced(find_failing_services(self._registry, answer.workloads, None))
         failing = [
-            each
-            for each in await run_paced(find_failing_services(self._registry, answer.workloads, service))
-            if namespace in {"", each.failure.namespace} and can_read(each.failure.key)
+            e for e in everywhere if namespace in {"", e.failure.namespace} and can_read(e.failure.key)
         ]
+        found = {}
+        if failing and limit:
+            cascades = await self._find_cascades(everywhere, answer.workloads)
+            roots = {f.key for e in failing[:limit] for f in (await _list_causes(cascades, e, can_read))[:1]}
+            failing.sort(key=lambda each: each.failure.key not in roots)
+            found = await self._find_suspects(viewer, can_read, failing[:limit], answer.workloads, cascades)
         report = FailureReport(
             failures=[each.failure for each in failing],
             includes_pods=answer.workloads.is_current,
             silent_replicas=answer.silent_replicas,
         )
-        del failing[limit:]
-        return report, await self._find_suspects(viewer, failing, answer.workloads) if failing else {}
+        return report, found
+
+    async def explain_service(
+        self, viewer: ClientIdentity, can_read: ServiceFilter, key: ServiceKey
+    ) -> Suspects:
+        """Return a service's latest changes and, if it is failing, its suspects."""
+        if not can_read(key):
+            return Suspects()
+        usage = await self._ask(UsageQuestion(workloads=True, reached=[key.name]))
+        found = Suspects(recorded_since=usage.recorded_since, silent_replicas=usage.silent_replicas)
+        if failing := await run_paced(find_failing_services(self._registry, usage.workloads, key)):
+            everywhere = await run_paced(find_failing_services(self._registry, usage.workloads, None))
+            cascades = await self._find_cascades(everywhere, usage.workloads)
+            found = (await self._find_suspects(viewer, can_read, failing, usage.workloads, cascades))[key]
+
+        evidence = [each for each in usage.evidence if key in each.services]
+        uids = [uid for each in evidence for uid in each.pods]
+        used = (await self._ask(UsageQuestion(pods=uids))).pod_configs if uids else []
+        times = FailureTimes(_END_OF_TIME, _END_OF_TIME, _find_cleared_at(evidence), window=math.inf)
+        changes = [
+            *await self._list_configs(viewer, key, times, usage, [config for _, config in used]),
+            *_list_rollouts(key, times, usage.workloads, evidence),
+        ]
+        # An untested change can make the next pod fail, so it stays in the list however many follow it.
+        changes.sort(key=lambda each: -each.change.at)
+        found.latest_changes = [
+            each
+            for n, each in enumerate(changes[:MAX_SUSPECTS])
+            if n < MAX_LATEST_CHANGES or each.is_untested
+        ]
+        return found
+
+    async def _ask(self, question: UsageQuestion) -> UsageReport:
+        return await self._usage.ask_replicas(self._replication, question)
+
+    async def _find_cascades(self, failing: list[FailingService], workloads: WorkloadReport) -> Cascades:
+        usage = await self._ask(UsageQuestion(callers=[key.name for e in failing for key in e.main_services]))
+        return Cascades(self._registry, workloads, failing, usage.calls)
 
     async def _find_suspects(
-        self, viewer: ClientIdentity, failing: list[FailingService], workloads: WorkloadReport
+        self,
+        viewer: ClientIdentity,
+        can_read: ServiceFilter,
+        failing: list[FailingService],
+        workloads: WorkloadReport,
+        cascades: Cascades,
     ) -> dict[ServiceKey, Suspects]:
         question = UsageQuestion(
             reached=[each.failure.service for each in failing],
             pods=[pod.uid for each in failing for pod in each.failure.pods],
         )
-        usage = await self._usage.ask_replicas(self._replication, question)
-        found = [
-            [*await self._list_configs(viewer, each, usage), *_list_rollouts(each, workloads)]
-            for each in failing
-        ]
-        await self._mark_shared([s for each in found for s in each if s.change.kind == CONFIG], workloads)
-        return {
-            each.failure.key: Suspects(
-                suspects=rank_suspects(suspects, each.failure.since),
+        usage, found = await self._ask(question), {}
+        for service in failing:
+            failure, key = service.failure, service.failure.key
+            evidence = [each for each in usage.evidence if key in each.services]
+            # Another workload of the service may use other configurations, so prefer the failing ones.
+            affected = [each for each in evidence if each.is_failing] or evidence
+            times = FailureTimes(
+                failure.since, service.latest, _find_cleared_at(affected) or _find_cleared_at(evidence)
+            )
+            suspects = list(_list_rollouts(key, times, workloads, evidence, failure.pods))
+            if not affected or not all(each.never_ran for each in affected):
+                uids = {pod.uid for pod in failure.pods}
+                used = [config for uid, config in usage.pod_configs if uid in uids]
+                suspects += await self._list_configs(viewer, key, times, usage, used)
+            found[key] = Suspects(
+                suspects=rank_suspects(suspects, failure.since),
                 recorded_since=usage.recorded_since,
                 silent_replicas=usage.silent_replicas,
-                failure=each.failure,
+                failure=failure,
+                failed_dependencies=await _list_causes(cascades, service, can_read),
             )
-            for each, suspects in zip(failing, found, strict=True)
-        }
+        await self._mark_shared(
+            [s for e in found.values() for s in e.suspects if s.change.kind == CONFIG], workloads
+        )
+        return found
 
     async def _list_configs(
-        self, viewer: ClientIdentity, failing: FailingService, usage: UsageReport
+        self,
+        viewer: ClientIdentity,
+        service: ServiceKey,
+        times: FailureTimes,
+        usage: UsageReport,
+        used: list[ConfigKey],
     ) -> list[Suspect]:
-        periods = merge_periods(each for each in usage.reached if each.service == failing.failure.key)
-        # A failing pod reads the current content at every start, so all changes reach it.
-        uids = {pod.uid for pod in failing.failure.pods}
-        periods |= {config: (0.0, math.inf) for uid, config in usage.pod_configs if uid in uids}
+        periods = merge_periods(each for each in usage.reached if each.service == service)
+        # A pod reads the current content of the ``used`` configurations at every start, so all changes reach
+        # it.
+        periods |= dict.fromkeys(used, (0.0, math.inf))
         suspects = []
         async for key, reached in paced(periods.items()):
             # Dubbo providers publish their metadata automatically at startup, including providers on laptops.
             # Nobody has changed anything in that case, so there is nothing to roll back.
             if not is_dubbo_metadata(key) and self._configs.access.can_read(viewer, key):
                 with contextlib.suppress(Problem):  # The records may be being reloaded.
-                    suspects += self._check_config(viewer, key, failing.times, reached)[:1]
+                    suspects += self._check_config(viewer, key, times, reached)[:1]
         return suspects
 
     def _check_config(
@@ -121,7 +193,7 @@ class SuspectFinder:
             self._check_variant(viewer, VersionKey(key, gray), record, times, reached)
             for gray, record in self._configs.catalog.list_records(key)
         ]
-        return sorted(rank_suspects(filter(None, found), times.since), key=lambda each: each.is_undone)
+        return rank_suspects(filter(None, found), times.since)
 
     def _check_variant(
         self,
@@ -144,14 +216,14 @@ class SuspectFinder:
             is_current=found.record.md5 == current.md5,
             is_undone=found.is_undone or (key.gray != FORMAL and current.is_deleted),
             managed_by=current.source,
+            is_cleared=found.is_cleared,
         )
 
     async def _mark_shared(self, suspects: list[Suspect], workloads: WorkloadReport) -> None:
         """Mark the changes that have also reached a service that is still healthy."""
         if not suspects:
             return
-        question = UsageQuestion(reached_by=list({each.change.config for each in suspects}))
-        usage = await self._usage.ask_replicas(self._replication, question)
+        usage = await self._ask(UsageQuestion(reached_by=list({each.change.config for each in suspects})))
         failing = {key for workload in workloads.failing for key in workload.services}
         services = self._registry.catalog.services
         periods = merge_periods(
@@ -165,17 +237,38 @@ class SuspectFinder:
             suspect.reached_healthy = suspect.change.gray == FORMAL and first <= suspect.change.at <= last
 
 
-def _list_rollouts(failing: FailingService, workloads: WorkloadReport) -> Iterator[Suspect]:
+async def _list_causes(cascades: Cascades, service: FailingService, can_read: ServiceFilter) -> list[Failure]:
+    failures = await run_paced(cascades.list_failed_dependencies(service))
+    return [each for each in failures if can_read(each.key)][:MAX_DEPENDENCIES]
+
+
+def _find_cleared_at(evidence: list[WorkloadEvidence]) -> float:
+    return max((each.cleared_at for each in evidence), default=0.0)
+
+
+def _list_rollouts(
+    service: ServiceKey,
+    times: FailureTimes,
+    workloads: WorkloadReport,
+    evidence: list[WorkloadEvidence],
+    pods: Sequence[FailingPod] = (),
+) -> Iterator[Suspect]:
+    # A workload's rollouts are listed only under its main services, which may not include this one.
+    names = {service}.union(*(list_main_services(each.services) for each in evidence))
+    untested = {(each.namespace, each.workload): each.untested for each in evidence}
     rollouts: dict[tuple[str, str], list[WorkloadEvent]] = {}
     for event in reversed(workloads.events):
-        if event.action != PODS_FAILING and not failing.main_services.isdisjoint(event.services):
+        if event.action != PODS_FAILING and not names.isdisjoint(event.services):
             rollouts.setdefault((event.namespace, event.workload), []).append(event)
-    for events in rollouts.values():
-        if found := choose_rollout(events, failing.times, failing.failure.pods):
+    for key, events in rollouts.items():
+        for event, is_undone in choose_rollouts(events, times, untested.get(key, ())):
             yield Suspect(
-                change=describe_workload_event(found.event, failing.failure.key),
+                change=describe_workload_event(event, service),
                 previous_version=0,
-                is_current=found.event is events[0],
-                is_undone=found.is_undone,
-                command=found.command,
+                is_current=event is events[0],
+                is_undone=is_undone,
+                is_cleared=event.revision not in untested[key] if key in untested and not is_undone else None,
+                command="" if is_undone else make_undo_command(event, pods),
+                working_revision=event.working_revision,
+                managed_by="" if event.managed_by == UNKNOWN_MANAGER else event.managed_by,
             )

@@ -28,6 +28,7 @@ from rollbook_registry.auth.audit import can_see_authors
 from rollbook_registry.auth.core.identity import format_author
 from rollbook_registry.configs.core.history_retention import MIN_HISTORY_AGE
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.incidents.core.reports import UsageQuestion
 from rollbook_registry.incidents.suspects import SuspectFinder
 from rollbook_registry.incidents.timeline_entries import (
     describe_change,
@@ -37,7 +38,6 @@ from rollbook_registry.incidents.timeline_entries import (
 from rollbook_registry.incidents.usage import merge_periods
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE
-from rollbook_registry.replication.client_reports import UsageQuestion
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Sequence
@@ -47,9 +47,9 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.incidents.core.reports import ReachedService
     from rollbook_registry.incidents.usage import ServiceUsage
     from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.replication.client_reports import ReachedService
     from rollbook_registry.replication.replicator import Replication
 
 MAX_ENTRIES: Final = 1000

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.records import ConfigRecord, VersionKey
+    from rollbook_registry.incidents.core.reports import WorkloadEvent
     from rollbook_registry.naming.reports.event_history import PastEvent
-    from rollbook_registry.replication.client_reports import WorkloadEvent
 
 _ACTIONS: Final = {
     "instance.offline": "offline",
@@ -71,4 +71,5 @@ def describe_workload_event(event: WorkloadEvent, service: ServiceKey) -> Timeli
         workload=event.workload,
         images=event.images,
         previous_images=event.previous_images,
+        differences=event.differences,
     )

@@ -1,8 +1,9 @@
 """Relates services to their workloads, the configurations that they watch, and the services that they call.
 
 When a configuration changes, the registry notes which services its listeners belong to. It cannot wait until
-someone asks, because a harmful change removes both the listeners and their instances. Each replica knows only
-its own clients, so questions go to all replicas.
+someone asks, because a harmful change removes both the listeners and their instances. For the same reason, it
+periodically notes which services call each other. Each replica knows only its own clients, so questions go to
+all replicas.
 """
 
 from __future__ import annotations
@@ -15,20 +16,22 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from rollbook.model.configs import POD_ID_PREFIX
+from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.api.timeline import SUSPECT_SECONDS
 from rollbook_common.program.pacing import run_and_measure
 from rollbook_registry.discovery.outage_subscriber_counts import TICKS_PER_ROUND
-from rollbook_registry.incidents.core.workloads import WorkloadTracker
-from rollbook_registry.naming.reports.client_health import ClientOrigin, list_instances
-from rollbook_registry.naming.reports.client_services import ClientServices, index_remote_registrations
-from rollbook_registry.replication.client_reports import (
-    REPLICA_TIMEOUT,
+from rollbook_registry.incidents.core.pod_health import PodHealthTable
+from rollbook_registry.incidents.core.reports import (
+    Call,
     ReachedService,
     UsageQuestion,
     UsageReport,
     WorkloadReport,
-    collect_reports,
 )
+from rollbook_registry.incidents.core.workloads import WorkloadTracker, list_main_services
+from rollbook_registry.naming.reports.client_health import ClientOrigin, list_instances
+from rollbook_registry.naming.reports.client_services import ClientServices, index_remote_registrations
+from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -46,13 +49,15 @@ if TYPE_CHECKING:
     """The time of each configuration's change, and the listeners that it had then."""
 
 MAX_RELATIONS: Final = 20_000
-"""The maximum number of (service, configuration) pairs to store. This many take about 6 MiB."""
+"""The maximum number of (service, configuration) pairs to store, and of calls. Each take about 6 MiB."""
 MAX_CPU_SHARE: Final = 0.01
 """Each kind of scan is repeated less often as it becomes more expensive, to stay within this share."""
 _MAX_SCAN_INTERVAL: Final = 60.0
 _CHEAP_SCAN_SECONDS: Final = 0.002
 _MAX_NAMES: Final = 10
 _SETTLING_ROUNDS: Final = 3
+_QUESTIONS: Final = TolerantDecoder(UsageQuestion)
+_REPORTS: Final = TolerantDecoder(UsageReport)
 
 T = TypeVar("T")
 
@@ -66,6 +71,8 @@ class ServiceUsage:
 
         A pod that registers no service is recorded under its client ID.
         """
+        self._calls: OrderedDict[tuple[ServiceKey, ServiceKey], float] = OrderedDict()
+        self.pod_health = PodHealthTable(time.monotonic)
         self.workloads = WorkloadTracker(self._find_pod_services)
         self._recorded_since = time.time()
         self._pending: _Changes = {}
@@ -107,9 +114,27 @@ class ServiceUsage:
     async def track_workloads(self) -> None:
         interval = TICKS_PER_ROUND * self._registry.settings.expiry_tick
         while True:
-            pods = self._configs.pod_health.list_pods(settling_time=_SETTLING_ROUNDS * interval)
+            pods = self.pod_health.list_pods(settling_time=_SETTLING_ROUNDS * interval)
             _, pause = await _run_scan(self.workloads.scan_pods(pods, time.time()))
             await asyncio.sleep(max(interval, pause))
+
+    async def record_calls(self) -> None:
+        while True:
+            _, pause = await _run_scan(self._record_calls(time.time()))
+            await asyncio.sleep(max(TICKS_PER_ROUND * self._registry.settings.expiry_tick, pause))
+
+    def _record_calls(self, now: float) -> Steps[None]:
+        subscriptions = self._registry.subscriptions
+        for callee in subscriptions.list_subscribed_services():
+            callers: set[tuple[ServiceKey, ...]] = set()
+            for services in subscriptions.iterate_callers(callee):
+                callers.add(tuple(services))
+                yield
+            for caller in {key for each in callers for key in list_main_services(tuple(sorted(each)))}:
+                self._calls[caller, callee] = now
+                self._calls.move_to_end((caller, callee))
+            while len(self._calls) > MAX_RELATIONS:
+                self._calls.popitem(last=False)
 
     def _find_pod_services(self, uid: str) -> set[ServiceKey]:
         catalog = self._registry.catalog
@@ -168,9 +193,14 @@ class ServiceUsage:
             for listener in listeners
         ]
 
+    def answer_replica(self, question: msgspec.Raw) -> msgspec.Raw:
+        return msgspec.Raw(
+            msgspec.msgpack.encode(self.describe_usage(_QUESTIONS.decode(memoryview(question))))
+        )
+
     def describe_usage(self, question: UsageQuestion) -> UsageReport:
         names, dependencies_of = set(question.reached), question.dependencies_of
-        configs, workloads = set(question.reached_by), WorkloadReport()
+        configs, callers, workloads = set(question.reached_by), set(question.callers), WorkloadReport()
         if question.workloads:
             workloads = self.workloads.describe_workloads(self._registry.outages.find_outage)
         return UsageReport(
@@ -186,6 +216,12 @@ class ServiceUsage:
             if dependencies_of
             else [],
             watched=self._configs.subscriptions.list_watched_configs() if question.watched else [],
+            evidence=self.workloads.list_evidence(names) if names else [],
+            calls=[
+                Call(*pair, at)
+                for pair, at in (self._calls.items() if callers else ())
+                if pair[0].name in callers
+            ],
         )
 
     def _list_pod_configs(self, uids: list[str]) -> list[tuple[str, ConfigKey]]:
@@ -204,11 +240,15 @@ class ServiceUsage:
 
     async def ask_replicas(self, replication: Replication | None, question: UsageQuestion) -> UsageReport:
         """Return the combined answer of all replicas."""
-        reports = await collect_reports(
-            replication,
-            lambda others: others.ask_usage(question, timeout=REPLICA_TIMEOUT),
-            lambda: self.describe_usage(question),
-        )
+
+        async def ask_others(others: Replication) -> dict[int, UsageReport | None]:
+            encoded = msgspec.Raw(msgspec.msgpack.encode(question))
+            answers = await others.ask_usage(encoded, timeout=REPLICA_TIMEOUT)
+            return {
+                n: None if raw is None else _REPORTS.decode(memoryview(raw)) for n, raw in answers.items()
+            }
+
+        reports = await collect_reports(replication, ask_others, lambda: self.describe_usage(question))
         answered = [report for report in reports.values() if report is not None]
         return UsageReport(
             reached=[each for report in answered for each in report.reached],
@@ -217,6 +257,8 @@ class ServiceUsage:
             recorded_since=max(report.recorded_since for report in answered),
             dependencies=[each for report in answered for each in report.dependencies],
             watched=[each for report in answered for each in report.watched],
+            evidence=[each for report in answered for each in report.evidence],
+            calls=[each for report in answered for each in report.calls],
             silent_replicas=sorted(ordinal for ordinal, report in reports.items() if report is None),
         )
 

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import msgspec
 
-from rollbook.model.configs import ConfigKey
-from rollbook.model.identifiers import ServiceKey
-from rollbook_common.api.failures import FailingPod
 from rollbook_registry.configs.core.listener_reports import ListenedConfig
 from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
 
@@ -33,78 +30,6 @@ class ClientReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     configs: list[ListenedConfig] = []
     services: list[ClientSubscription] = []
-
-
-class UsageQuestion(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Selects the parts of a `UsageReport`. ``reached`` lists service names, and ``pods`` lists pod UIDs."""
-
-    reached: list[str] = []
-    dependencies_of: ServiceKey | None = None
-    watched: bool = False
-    reached_by: list[ConfigKey] = []
-    pods: list[str] = []
-    workloads: bool = False
-
-
-class ReachedService(NamedTuple):
-    """The times of the first and the last change to a configuration that a service was watching."""
-
-    service: ServiceKey
-    config: ConfigKey
-    first: float
-    last: float
-
-
-class FailingWorkload(msgspec.Struct, frozen=True, kw_only=True):
-    """A workload that has ``count`` failing pods. `FailureTimes` explains the times."""
-
-    services: tuple[ServiceKey, ...]
-    since: float
-    latest: float
-    ready_at: float
-    created_at: float
-    count: int
-    pods: list[FailingPod]
-
-
-class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """A rollout, or the start of a failure. ``working_revision`` is the last revision that was healthy."""
-
-    at: float
-    action: str
-    services: tuple[ServiceKey, ...]
-    namespace: str
-    workload: str
-    revision: str
-    working_revision: str
-    images: tuple[str, ...]
-    previous_images: tuple[str, ...]
-
-
-class WorkloadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One replica's report on workloads.
-
-    ``is_current`` is true if the replica holds the operator's session. Other replicas report only past
-    events.
-    """
-
-    is_current: bool = False
-    failing: list[FailingWorkload] = []
-    scaled_to_zero: list[ServiceKey] = []
-    events: list[WorkloadEvent] = []
-    events_since: float = 0.0
-
-
-class UsageReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The configurations and services that clients use. Only a combined report sets ``silent_replicas``."""
-
-    reached: list[ReachedService] = []
-    recorded_since: float = 0.0
-    dependencies: list[ServiceKey] = []
-    watched: list[ConfigKey] = []
-    silent_replicas: list[int] = []
-    pod_configs: list[tuple[str, ConfigKey]] = []
-    workloads: WorkloadReport = WorkloadReport()
 
 
 async def collect_reports(

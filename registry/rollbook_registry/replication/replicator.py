@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import structlog
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
@@ -25,11 +26,10 @@ from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_common.program.waiting import wait_for_event
-from rollbook_registry.configs.core.listener_reports import ListeningReport
-from rollbook_registry.configs.core.pod_health import PodHealthReport
+from rollbook_registry.configs.core.listener_reports import ListeningReport, PodHealthReport
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
 from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded
-from rollbook_registry.replication.client_reports import ClientReport, UsageQuestion, UsageReport
+from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.distro import DistroProtocol
 from rollbook_registry.replication.core.membership import choose_instance_checker
 from rollbook_registry.replication.core.messages import (
@@ -140,7 +140,7 @@ class Replication:
         describe_deliveries: Callable[[], PodDeliveries],
         describe_pod_health: Callable[[list[str]], PodHealthReport],
         describe_nacos_clients: Callable[[], NacosClientReport],
-        describe_usage: Callable[[UsageQuestion], UsageReport],
+        describe_usage: Callable[[msgspec.Raw], msgspec.Raw],
         list_rejections: Callable[[], list[Rejection]],
         get_notification_failure: Callable[[], str],
         count_sidecars: Callable[[], SidecarCounts],
@@ -485,10 +485,10 @@ class Replication:
         reports = await self._ask_replicas(lambda n: ClientRequest(n=n, ip=ip, limit=limit), timeout)
         return {o: report if isinstance(report, ClientReport) else None for o, report in reports.items()}
 
-    async def ask_usage(self, question: UsageQuestion, *, timeout: float) -> dict[int, UsageReport | None]:
+    async def ask_usage(self, question: msgspec.Raw, *, timeout: float) -> dict[int, msgspec.Raw | None]:
         """Ask the other replicas what their clients use. ``None`` means that a replica timed out."""
         reports = await self._ask_replicas(lambda n: UsageRequest(n=n, question=question), timeout)
-        return {o: report if isinstance(report, UsageReport) else None for o, report in reports.items()}
+        return {o: report if isinstance(report, msgspec.Raw) else None for o, report in reports.items()}
 
     async def ask_deliveries(self, *, timeout: float) -> dict[int, PodDeliveries | None]:
         """Ask the other replicas about their pods' files. ``None`` means that a replica timed out."""

@@ -14,7 +14,7 @@ from tests.support.timeouts import until
 
 from rollbook.model.configs import compute_md5
 from rollbook.model.identifiers import ServiceKey
-from rollbook_registry.replication.client_reports import UsageQuestion
+from rollbook_registry.incidents.core.reports import UsageQuestion
 
 SETTINGS = {"nacos_grpc": True, "grpc_port": 0, "unhealthy_after": 300.0, "remove_after": 600.0}
 NAMES = ["orders", "gateway", "checkout", *(f"service{n:02}" for n in range(27))]

@@ -14,8 +14,8 @@ from rollbook.model.configs import make_config_key
 from rollbook.protocol import GonePod
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
+from rollbook_registry.incidents.core.reports import UsageQuestion
 from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
-from rollbook_registry.replication.client_reports import UsageQuestion
 
 SETTINGS = {
     "unhealthy_after": 3000.0,

@@ -1,69 +1,55 @@
-"""Builds pods as the kubelet reports them, and sends them to a registry as the operator does."""
+"""Builds pods from those that `tests/cluster/record_pods.py` has recorded, and reports them to a registry."""
 
 from __future__ import annotations
 
 import contextlib
 import datetime as dt
+import json
+import re
 import time
+from pathlib import Path
 
+import msgspec
 from tests.support.timeouts import until
 
 from rollbook import Client
 from rollbook.model import Entry
-from rollbook.protocol import PodHealth
-from rollbook_common.kubernetes.pods import count_restarts, is_pod_ready
-from rollbook_operator.core.pod_details import read_pod_details
+from rollbook_operator.core.pod_details import read_pod_health
+
+RECORDED = Path(__file__).with_name("recorded_pods")
+RECORDINGS = {"CrashLoopBackOff": "crashing", "ImagePullBackOff": "bad-image"}
 
 
 def format_age(seconds):
     return dt.datetime.fromtimestamp(time.time() - seconds, dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
+def load_pod(state, *, age=None):
+    """Return a recorded pod. If ``age`` is given, all of its timestamps are that many seconds ago."""
+    text = (RECORDED / f"{RECORDINGS.get(state, state)}.json").read_text()
+    return json.loads(text if age is None else re.sub(r"\d{4}-[\d-]+T[\d:]+Z", format_age(age), text))
+
+
 def make_pod(workload, revision="aaa", *, image="app:1", state="ready", age=0, number=0, stateful=False):
-    """Return a pod of a workload. ``state`` is `ready`, `starting`, or the reason for which it waits."""
-    name, created, is_ready = f"{workload}-{revision}-p{number}", format_age(age), state == "ready"
-    owner = {"kind": "ReplicaSet", "name": f"{workload}-{revision}"}
-    labels = {"pod-template-hash": revision}
+    """Return a pod of a workload, with the status of the recording that ``state`` names."""
+    pod = load_pod("ready", age=age) | {"status": load_pod(state, age=age)["status"]}
+    name, metadata = f"{workload}-{revision}-p{number}", pod["metadata"]
+    owner, labels = {"name": f"{workload}-{revision}"}, {"pod-template-hash": revision}
     if stateful:
         name, labels = f"{workload}-{number}", {"controller-revision-hash": owner["name"]}
         owner = {"kind": "StatefulSet", "name": workload}
-    status = {"name": "app", "ready": is_ready, "restartCount": 0, "imageID": f"digest-of-{image}"}
-    if state in {"ready", "starting"}:
-        status |= {"started": True, "state": {"running": {"startedAt": created}}}
-    else:
-        status["state"] = {"waiting": {"reason": state}}
-    if state == "CrashLoopBackOff":
-        ended = {"exitCode": 1, "reason": "Error", "finishedAt": format_age(0)}
-        status |= {"restartCount": 3, "lastState": {"terminated": ended}}
-    return {
-        "metadata": {
-            "uid": name,
-            "name": name,
-            "namespace": "shop",
-            "creationTimestamp": created,
-            "labels": labels,
-            "ownerReferences": [owner | {"controller": True}],
-        },
-        "spec": {
-            "containers": [{"name": "app", "image": image}],
-            "volumes": [{"name": f"kube-api-access-{revision}{number}"}],
-        },
-        "status": {
-            "startTime": created,
-            "conditions": [{"type": "Ready", "status": str(is_ready), "lastTransitionTime": created}],
-            "containerStatuses": [status],
-        },
-    }
+    metadata |= {"uid": name, "name": name, "labels": labels}
+    metadata["ownerReferences"][0] |= owner
+    pod["spec"]["containers"][0]["image"] = image
+    for status in pod["status"].get("containerStatuses", ()):
+        status["imageID"] = status["imageID"] and f"digest-of-{image}"
+        if ended := status["lastState"].get("terminated"):
+            ended["finishedAt"] = format_age(0)
+    return pod
 
 
-def read_health(pod):
-    return PodHealth(
-        uid=pod["metadata"]["uid"],
-        ready=is_pod_ready(pod),
-        restarts=count_restarts(pod),
-        terminating="deletionTimestamp" in pod["metadata"],
-        details=read_pod_details(pod, "prod"),
-    )
+def read_health(pod, previous=None):
+    return read_pod_health(pod, "prod", previous, time.time())
 
 
 class FakeCluster:
@@ -73,6 +59,7 @@ class FakeCluster:
         self._registry, self._client = registry, client
         self._entries = {}
         self._scanned = {}
+        self._details = {}
         workloads = registry.server.usage.workloads
         scan_pods = workloads.scan_pods
 
@@ -83,8 +70,19 @@ class FakeCluster:
         workloads.scan_pods = scan_and_record
 
     async def run_pod(self, workload, revision="aaa", *, services=(), **options):
-        """Add or update a pod from `make_pod`, which is an instance of ``services``, and return its UID."""
-        health = read_health(make_pod(workload, revision, **options))
+        """Add or replace a pod from `make_pod`, which is an instance of ``services``, and return its UID."""
+        pod = make_pod(workload, revision, **options)
+        self._details.pop(pod["metadata"]["uid"], None)
+        return await self.report_pod(pod, services=services)
+
+    async def report_pod(self, pod, *, services=(), **manager):
+        """Add or update a pod. ``manager`` is the result of the operator's lookup of its workload."""
+        health = read_health(pod, self._details.get(pod["metadata"]["uid"]))
+        if health.details is not None:
+            health = msgspec.structs.replace(
+                health, details=msgspec.structs.replace(health.details, **manager)
+            )
+        self._details[health.uid] = health.details
         self._client.remove(*(entry.ref for entry in self._entries.get(health.uid, ())))
         ip = f"10.1.0.{len(self._entries) + 1}"
         entries = self._entries[health.uid] = [

@@ -34,7 +34,7 @@ async def test_an_incident_can_be_traced_and_rolled_back(start, cli, monkeypatch
         assert (await cli("timeline", "-n", "prod", "-o", "wide")).stdout.count("Rotate the password") == 4
 
         described = (await cli("describe", "orders", "-n", "prod")).stdout
-        assert "not proof of the cause" in described
+        assert "not proven causes" in described
         assert "+   max-active: 0" in described
         (command,) = re.findall(r"To roll back: rollbook (.*)", described)
         await cli(*shlex.split(command))

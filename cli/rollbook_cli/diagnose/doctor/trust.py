@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from rollbook_cli.diagnose.doctor.tls_secret import SUBJECT, check_tls_secret, describe_cas
 from rollbook_common.kubernetes import trusted_cas
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.pods import is_active
 from rollbook_common.net.tls import find_certificates, read_validity_period
 from rollbook_common.program.wording import format_count
 
@@ -154,7 +155,7 @@ async def _check_replica(
 def read_pod_trust(pod: Mapping[str, Any], installation: Installation) -> PodTrust | None:
     """Return ``None`` if the pod has finished or shows no sign of connecting to this registry with TLS."""
     metadata, spec = pod["metadata"], pod["spec"]
-    if pod.get("status", {}).get("phase") in {"Succeeded", "Failed"} or metadata.get("deletionTimestamp"):
+    if not is_active(pod):
         return None
     name = f"{metadata['namespace']}/{metadata['name']}"
     containers = [*spec.get("initContainers", ()), *spec.get("containers", ())]

@@ -145,9 +145,9 @@ class TimelineApi:
     async def list_suspects(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the rollouts and configuration changes that may have made a service fail.
 
-        The list contains only the configurations that the client can read.
+        The response also lists the service's latest changes, even if it is not failing. It contains only the
+        configurations that the client can read.
         """
         viewer, can_read = await request.authenticate(), await find_service_filter(request)
         key = parameters.build_service_key(values)
-        report, found = await self._reader.suspects.explain_failures(viewer, can_read, service=key, limit=1)
-        return make_json_response(found.get(key) or Suspects(silent_replicas=report.silent_replicas))
+        return make_json_response(await self._reader.suspects.explain_service(viewer, can_read, key))

@@ -66,6 +66,7 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener import ClientProcess, ConfigListener
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
+    from rollbook_registry.incidents.core.pod_health import PodHealthTable
     from rollbook_registry.transport.websocket import ServerWebSocket
 
 log = structlog.get_logger("rollbook.session")
@@ -118,7 +119,11 @@ class SessionServer:
     """
 
     def __init__(
-        self, context: ApiContext, revocations: Revocations, configs: ConfigCenter | None = None
+        self,
+        context: ApiContext,
+        revocations: Revocations,
+        configs: ConfigCenter | None = None,
+        pod_health: PodHealthTable | None = None,
     ) -> None:
         self._context = context
         self._revocations = revocations
@@ -126,9 +131,9 @@ class SessionServer:
         self._access = context.service_access if context.service_access.is_enforced else None
         self._config_requests: ConfigRequestQueue | None = None
         self._config_services: ConfigServices | None = None
-        if configs is not None:
+        if configs is not None and pod_health is not None:
             self._config_requests = ConfigRequestQueue(configs)
-            self._config_services = ConfigServices(configs, self._config_requests, ConfigFrames())
+            self._config_services = ConfigServices(configs, self._config_requests, ConfigFrames(), pod_health)
         self._connections: dict[SessionConnection, CredentialWatch | None] = {}
         self.arrivals = 0
         self._stop_reason = ""

@@ -11,6 +11,7 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey  # msgspec needs this at run time
 from rollbook.model.identifiers import ServiceKey
+from rollbook.protocol import PodHealth
 from rollbook_common.api.config_delivery import DELIVERED, OUTDATED, WRITE_FAILED, WRITE_PENDING
 from rollbook_registry.configs.core.gray_release_matching import is_new_pod, select_gray_release
 from rollbook_registry.configs.core.records import FORMAL
@@ -21,6 +22,14 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import ConfigCatalog
     from rollbook_registry.configs.core.disconnects import Disconnects
     from rollbook_registry.configs.core.listener import ConfigListener, ListenerState
+
+
+class PodHealthReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The current health of some pods, and the seconds since they last failed or began to terminate."""
+
+    pods: dict[str, PodHealth] = {}
+    failed_ago: dict[str, float] = {}
+    terminated_ago: dict[str, float] = {}
 
 
 class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -51,7 +51,7 @@ from rollbook_registry.console.views.config_text import (
     make_listing,
 )
 from rollbook_registry.console.views.service_list import PageNumbers, paginate
-from rollbook_registry.replication.client_reports import UsageQuestion, UsageReport
+from rollbook_registry.incidents.core.reports import UsageQuestion, UsageReport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

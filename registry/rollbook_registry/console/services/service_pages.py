@@ -57,10 +57,11 @@ from rollbook_registry.console.views.service_list import (
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS, combine_reports
 from rollbook_registry.console.views.topology import build_topology
+from rollbook_registry.incidents.core.reports import UsageQuestion
 from rollbook_registry.incidents.timeline import TimelineFilter
 from rollbook_registry.naming.reports.dubbo_splits import check_dubbo_split
 from rollbook_registry.naming.reports.memberships import list_instance_memberships
-from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, UsageQuestion, collect_reports
+from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
@@ -246,12 +247,10 @@ class ServicePages:
 
     async def show_service(self, request: PageRequest) -> web.Response:
         key = parse_service_path(request)
-        subscribers, dependencies, (_, suspects) = await asyncio.gather(
+        subscribers, dependencies, suspects = await asyncio.gather(
             self._describe_subscribers(key),
             self._find_dependencies(key, use_cache=REFRESH_HEADER in request.http.headers),
-            self._context.timeline.suspects.explain_failures(
-                request.viewer, request.can_read, service=key, limit=1
-            ),
+            self._context.timeline.suspects.explain_service(request.viewer, request.can_read, key),
         )
         view = build_service_view(
             self._registry,
@@ -261,7 +260,7 @@ class ServicePages:
             page=request.get_page_number(),
             zone=request.get_text("zone"),
             wanted=_read_instance_search(request),
-            suspects=suspects.get(key),
+            suspects=suspects,
             with_authors=can_see_authors(request.viewer),
         )
         callers = [caller.service for caller in view.subscribers.callers]

@@ -16,11 +16,15 @@ if TYPE_CHECKING:
 
 
 class Incident(NamedTuple):
-    """Services that share suspects. ``unlisted`` counts each service's suspects that are not shown."""
+    """Services that share suspects or form a cascade.
+
+    ``unlisted`` counts each service's suspects that are not shown, and ``found`` has each service's findings.
+    """
 
     services: list[ServiceKey]
     suspects: list[tuple[Suspect, list[Failure]]]
     unlisted: dict[ServiceKey, int]
+    found: list[Suspects]
 
 
 def group_incidents(
@@ -28,23 +32,27 @@ def group_incidents(
 ) -> list[Incident]:
     """Group the services that have the same main suspect, with up to ``limit`` suspects for each service.
 
+    A service whose dependency failed first joins the group of the cascade's root, whose suspects come first.
     A suspect that several groups share appears only in the group that ranks it highest.
     """
     groups: dict[Hashable, Incident] = {}
-    candidates: list[tuple[int, Suspect, Failure, Incident]] = []
-    for key in services:
+    candidates: list[tuple[bool, int, Suspect, Failure, Incident]] = []
+    for key in sorted(services, key=lambda each: each in found and bool(found[each].failed_dependencies)):
         own = found.get(key) or Suspects()
-        incident = groups.setdefault(
-            _identify(own.suspects[0]) if own.suspects else key, Incident([], [], {})
-        )
+        root = next((each.key for each in own.failed_dependencies if each.key in services), key)
+        leads = found[root].suspects if root in found else []
+        incident = groups.setdefault(_identify(leads[0]) if leads else root, Incident([], [], {}, []))
         incident.services.append(key)
         if own.failure is not None:
-            candidates += [(rank, each, own.failure, incident) for rank, each in enumerate(own.suspects)]
+            incident.found.append(own)
+            candidates += [
+                (root != key, n, each, own.failure, incident) for n, each in enumerate(own.suspects)
+            ]
 
     # If services need different rollbacks of one configuration, the oldest version repairs all of them.
-    candidates.sort(key=lambda each: (each[0], each[1].previous_version or math.inf))
+    candidates.sort(key=lambda each: (*each[:2], each[2].previous_version or math.inf))
     shown: dict[Hashable, tuple[Incident, list[Failure]]] = {}
-    for rank, suspect, failure, incident in candidates:
+    for _, rank, suspect, failure, incident in candidates:
         identity = _identify(suspect)
         if identity not in shown and rank < limit:
             shown[identity] = incident, []

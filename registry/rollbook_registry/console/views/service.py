@@ -25,13 +25,13 @@ from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS
 from rollbook_registry.naming.reports.explanations import explain_with_reasons
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_common.api.outages import Outage
     from rollbook_common.api.split_callers import DubboSplitReport
-    from rollbook_common.api.timeline import Suspects
+    from rollbook_common.api.timeline import Suspect, Suspects
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
     from rollbook_registry.console.views.service_list import PageNumbers
@@ -112,6 +112,7 @@ class ServiceView(NamedTuple):
     topology: Topology | None = None
     suspects: Suspects | None = None
     incident: Incident | None = None
+    latest_changes: Sequence[Suspect] = ()
     dubbo: DubboSplitReport | None = None
 
 
@@ -135,7 +136,7 @@ def build_service_view(
         zone: The caller zone to calculate request shares for.
         wanted: The filter for the instance table.
         with_authors: Whether the viewer is allowed to see who made a change.
-        suspects: The service's failure and its possible causes, if the service is failing.
+        suspects: The service's latest changes and, if it is failing, the possible causes.
     """
     catalog = registry.catalog
     service = catalog.get_service(key)
@@ -176,8 +177,9 @@ def build_service_view(
         verdict, tone = gettext("This service is failing: %(reason)s.", reason=reason), "bad"
     return ServiceView(
         key=key,
-        suspects=suspects,
+        suspects=suspects if suspects and suspects.failure else None,
         incident=group_incidents([key], {key: suspects}, MAX_SUSPECTS)[0] if suspects else None,
+        latest_changes=suspects.latest_changes if suspects else (),
         outage=outage,
         private=private,
         network_advice=gettext(MISSING_NETWORK_ADVICE) if private.may_lack_network else "",

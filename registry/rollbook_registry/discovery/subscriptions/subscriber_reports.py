@@ -102,6 +102,14 @@ class SubscriberReporter:
         named = sum(s.by_name and s.subscriber.is_caller for s in topic.subscriptions) if topic else 0
         return named + sum(1 for _ in self._describe_udp_subscriptions(key, ""))
 
+    def iterate_callers(self, key: ServiceKey) -> Iterator[Iterable[ServiceKey]]:
+        """Yield the services that each caller has registered. Subscriptions can change between the items."""
+        topic = self._topics.get(key)
+        for each in list(topic.subscriptions) if topic else ():
+            if each.by_name and each.subscriber.subscriptions.get(key) is each and each.subscriber.is_caller:
+                yield each.subscriber.list_registered_services()
+        yield from [each.progress.registers for each in self._describe_udp_subscriptions(key, "")]
+
     def list_client_subscriptions(self, ip: str, limit: int) -> list[ClientSubscription]:
         """Return up to ``limit`` subscriptions held by clients at the given IP address."""
         subscribers = dict.fromkeys(

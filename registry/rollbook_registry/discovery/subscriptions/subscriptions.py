@@ -148,6 +148,7 @@ class Subscriptions:
         self.unsubscribe_pattern = self._patterns.unsubscribe_pattern
         self.describe_subscribers = reporter.describe_subscribers
         self.count_callers = reporter.count_callers
+        self.iterate_callers = reporter.iterate_callers
         self.list_dependencies = reporter.list_dependencies
         self.list_client_subscriptions = reporter.list_client_subscriptions
 

@@ -1,33 +1,27 @@
-"""Finds suspects in the histories of configurations and workloads, chooses remedies, and ranks suspects."""
+"""Finds suspects in the histories of configurations and workloads, and ranks them.
+
+A change is *cleared* once a container of the service has started with it and become ready. Many settings are
+read only at startup, so an uncleared change remains a suspect however old it is.
+"""
 
 from __future__ import annotations
 
 import itertools
-import math
-import shlex
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_common.api.timeline import RESTARTED, ROLLOUT_UNDONE, SUSPECT_SECONDS
+from rollbook_common.api.timeline import CONFIG, RESTARTED, ROLLOUT_UNDONE, SUSPECT_SECONDS
 from rollbook_common.rollouts.change import Precedent, find_precedent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-    from rollbook_common.api.failures import FailingPod
     from rollbook_common.api.timeline import Suspect
     from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.replication.client_reports import WorkloadEvent
+    from rollbook_registry.incidents.core.reports import WorkloadEvent
 
 MAX_SUSPECTS: Final = 100
 MAX_VERSIONS: Final = 100
 """The number of recent versions to examine for each configuration."""
-
-_REVISION_NUMBERS: Final = {
-    "deployment": ("replicaset", r"{.metadata.annotations.deployment\.kubernetes\.io/revision}"),
-    "statefulset": ("controllerrevision", "{.revision}"),
-    "daemonset": ("controllerrevision", "{.revision}"),
-}
-"""For each kind that kubectl can roll back, the resource and the field that store a revision's number."""
 
 
 class FailureTimes(NamedTuple):
@@ -36,28 +30,22 @@ class FailureTimes(NamedTuple):
     Attributes:
         since: The start of the failure.
         latest: The latest time at which a pod failed. A second bad change can prolong a failure.
-        ready_at: When a pod last became ready before the failure, or 0 if that is unknown.
-        created_at: When the oldest failing pod was created, or 0 if no pod is failing.
+        cleared_at: The latest start of a container that then became ready, or 0 if that is unknown.
+        window: The length of the period before the failure in which any change is a suspect.
     """
 
     since: float
     latest: float
-    ready_at: float = 0.0
-    created_at: float = 0.0
+    cleared_at: float = 0.0
+    window: float = SUSPECT_SECONDS
 
-    def covers(self, at: float) -> bool:
-        return self.since - SUSPECT_SECONDS <= at <= self.latest or self.is_untested(at)
-
-    def is_untested(self, at: float) -> bool:
-        """Return whether the failing pods are the first to start since a change.
-
-        Many settings are read only at startup, so such a change is a suspect even if it is days old.
-        """
-        return 0 < self.ready_at < at <= self.created_at
+    def covers(self, at: float, *, is_untested: bool) -> bool:
+        return at <= self.latest and (is_untested or at >= self.since - self.window)
 
 
 class SuspectVersion(NamedTuple):
     record: ConfigRecord
+    is_cleared: bool | None
     is_undone: bool = False
     roll_back_to: int = 0
 
@@ -72,45 +60,42 @@ def choose_version(
 
     ``reached`` contains the times of the first and the last change that the service has received.
     """
+    tested = next((each for each in versions if each.changed_at <= times.cleared_at), None)
+
+    def is_cleared(record: ConfigRecord) -> bool | None:
+        if not times.cleared_at:
+            return None
+        return tested is not None and (record.version <= tested.version or record.md5 == tested.md5)
+
     changes = [
         record
         for record, previous in itertools.zip_longest(versions, versions[1:])
         if reached[0] <= record.changed_at <= reached[1]
-        and times.covers(record.changed_at)
-        # Skip a publish that left the content unchanged. Also skip the first version if a pod has become
-        # ready since it was published.
-        and (previous.md5 != record.md5 if previous else record.changed_at > times.ready_at)
+        and times.covers(record.changed_at, is_untested=is_cleared(record) is False)
+        # Skip a publish that left the content unchanged, and a first version that has been cleared.
+        and (previous.md5 != record.md5 if previous else not is_cleared(record))
     ]
     suspect = next((each for each in changes if each.changed_at <= times.since), None)
-    if suspect is None or _is_abandoned(suspect, versions):
-        later = (
-            each for each in changes if each.changed_at > times.since and not _is_rollback(each, versions)
-        )
+    if suspect is None or _is_abandoned(suspect, versions) or is_cleared(suspect):
+        later = (e for e in changes if e.changed_at > times.since and not _is_rollback(e, versions))
         suspect = next(later, suspect)
     if suspect is None:
         return None
-    if _is_abandoned(suspect, versions):
-        return SuspectVersion(suspect, is_undone=True)
-    if _is_rollback(suspect, versions) and not is_broken(suspect):
-        # The suspect is itself a rollback. Offer no remedy, because undoing it would restore the content that
-        # someone rejected. If a pod has become ready since, the rollback worked and is not a suspect.
-        return SuspectVersion(suspect) if suspect.changed_at > times.ready_at else None
-
-    # Choose the version to roll back to. If the change made running pods fail, the previous version is known
-    # to work. If the failing pods are the first to start since the change, any version that was published
-    # after the last successful start may be at fault. The rollback then also skips those versions, but only
-    # if they were published within SUSPECT_SECONDS before the suspect.
-    tested_at = math.inf
-    if times.is_untested(suspect.changed_at):
-        tested_at = max(times.ready_at, suspect.changed_at - SUSPECT_SECONDS)
-    target = 0
-    for older in _list_older(suspect, versions):
-        is_different = not older.is_deleted and older.md5 != suspect.md5
-        if is_different and not is_broken(older) and not _is_abandoned(older, versions):
-            target = older.version
-            if older.changed_at <= tested_at:
-                break
-    return SuspectVersion(suspect, roll_back_to=target)
+    found = SuspectVersion(suspect, is_cleared(suspect), _is_abandoned(suspect, versions))
+    # Undoing a rollback would restore the content that someone has rejected.
+    if found.is_undone or (_is_rollback(suspect, versions) and not is_broken(suspect)):
+        return found
+    usable = (
+        each
+        for each in _list_older(suspect, versions)
+        if not (
+            each.is_deleted or each.md5 == suspect.md5 or is_broken(each) or _is_abandoned(each, versions)
+        )
+    )
+    # Return to the last cleared version. If none is known, return to the previous one.
+    previous = next(usable, None)
+    target = next(filter(is_cleared, itertools.chain([previous], usable)), previous) if previous else None
+    return found._replace(roll_back_to=target.version if target else 0)
 
 
 def _list_older(record: ConfigRecord, versions: Sequence[ConfigRecord]) -> list[ConfigRecord]:
@@ -127,60 +112,34 @@ def _is_rollback(record: ConfigRecord, versions: Sequence[ConfigRecord]) -> bool
     return find_precedent(record.md5, _list_older(record, versions)) is Precedent.SERVED
 
 
-class SuspectRollout(NamedTuple):
-    event: WorkloadEvent
-    is_undone: bool
-    command: str
-
-
-def choose_rollout(
-    events: Sequence[WorkloadEvent], times: FailureTimes, pods: Sequence[FailingPod]
-) -> SuspectRollout | None:
-    """Return a workload's suspect, given its rollouts, newest first."""
-    recent = [each for each in events if times.covers(each.at)]
-    # An undo during the failure is a remedy rather than a suspect.
-    recent = [each for each in recent if each.action != ROLLOUT_UNDONE or each.at <= times.since]
-    if not recent:
-        return None
-    suspect = next((each for each in recent if each.action != RESTARTED), recent[0])
-    later = events[: events.index(suspect)]
-    successors = {suspect.revision} | {each.revision for each in later if each.action != ROLLOUT_UNDONE}
-    is_undone = any(each.revision not in successors for each in later)
-    command = "" if is_undone else _make_undo_command(suspect, pods)
-    return SuspectRollout(suspect, is_undone, command)
-
-
-def _make_undo_command(rollout: WorkloadEvent, pods: Sequence[FailingPod]) -> str:
-    def kubectl(*arguments: str) -> str:
-        return shlex.join(["kubectl", *arguments, "-n", rollout.namespace])
-
-    kind, _, name = rollout.workload.partition("/")
-    if not rollout.working_revision or kind not in _REVISION_NUMBERS:
-        return ""
-    # A plain undo can return to another failed revision, and running it twice restores the bad one. Pods
-    # carry only the hash of their revision, so the command looks up its number.
-    resource, field = _REVISION_NUMBERS[kind]
-    number = kubectl("get", f"{resource}/{name}-{rollout.working_revision}", f"-o=jsonpath={field}")
-    command = f"{kubectl('rollout', 'undo', rollout.workload)} --to-revision=$({number})"
-    # A StatefulSet does not replace a pod that is not ready, even after an undo.
-    stuck = [p.name for p in pods if (p.namespace, p.name.rpartition("-")[0]) == (rollout.namespace, name)]
-    if kind == "statefulset" and stuck:
-        command += f" && {kubectl('delete', 'pod', *stuck)}"
-    return command
+def choose_rollouts(
+    events: Sequence[WorkloadEvent], times: FailureTimes, untested: Collection[str]
+) -> Iterator[tuple[WorkloadEvent, bool]]:
+    """Yield a workload's suspects and whether each has been undone, given its rollouts, newest first."""
+    seen = set()
+    for position, event in enumerate(events):
+        # An undo during the failure is a remedy rather than a suspect.
+        is_remedy = event.action == ROLLOUT_UNDONE and event.at > times.since
+        if is_remedy or event.revision in seen:
+            continue
+        seen.add(event.revision)
+        later = events[:position]
+        successors = {event.revision} | {each.revision for each in later if each.action != ROLLOUT_UNDONE}
+        if times.covers(event.at, is_untested=event.revision in untested):
+            yield event, any(each.revision not in successors for each in later)
 
 
 def rank_suspects(suspects: Iterable[Suspect], since: float) -> list[Suspect]:
-    """Put broken content first, and put last the changes that also reached healthy services.
+    """Put broken content first, followed by the uncleared, the cleared, and the undone changes.
 
-    The remaining order is by time: backward from the start of the failure, followed by any later changes.
+    Within each group, the changes that precede the failure come first, from the newest to the oldest.
     """
 
-    def rank(suspect: Suspect) -> tuple[bool, bool, bool, float]:
-        change = suspect.change
-        is_broken = bool(change.syntax_error) and not suspect.is_undone
-        return not is_broken, suspect.reached_healthy, change.at > since, -change.at
+    def rank(suspect: Suspect) -> tuple[bool, bool, bool, bool, int, float]:
+        change, is_cleared = suspect.change, bool(suspect.is_cleared)
+        # Among uncleared changes, the undo of a rollout is the first remedy to try. A plain restart is the
+        # last, because it only exposes another change.
+        order = 2 if change.action == RESTARTED else int(change.kind == CONFIG or is_cleared)
+        return suspect.is_undone, not change.syntax_error, is_cleared, change.at > since, order, -change.at
 
-    ranked = sorted(suspects, key=rank)[:MAX_SUSPECTS]
-    # A restart only exposes an earlier change, and undoing it would leave that change in place. It is listed
-    # only if there is no other lead, for example after an edit of a Secret.
-    return [each for each in ranked if each.change.action != RESTARTED] or ranked
+    return sorted(suspects, key=rank)[:MAX_SUSPECTS]

@@ -10,13 +10,26 @@ import dataclasses
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
-from rollbook_common.api.failures import FailingPod
-from rollbook_common.api.timeline import PODS_FAILING, RESTARTED, ROLLED_OUT, ROLLOUT_UNDONE
-from rollbook_registry.replication.client_reports import FailingWorkload, WorkloadEvent, WorkloadReport
+from rollbook_common.api.failures import UNKNOWN_MANAGER, FailingPod
+from rollbook_common.api.timeline import (
+    PODS_FAILING,
+    RESTART_ANNOTATION,
+    RESTARTED,
+    ROLLED_OUT,
+    ROLLOUT_UNDONE,
+)
+from rollbook_registry.incidents.core.reports import (
+    FailingWorkload,
+    WorkloadEvent,
+    WorkloadEvidence,
+    WorkloadReport,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
     from rollbook.protocol import PodDetails, PodHealth, PodProblem
     from rollbook_common.program.pausable_computations import Steps
@@ -33,15 +46,18 @@ _MAX_REVISIONS: Final = 10
 
 _RESOLUTION: Final = 1.0
 """Kubernetes truncates times to seconds. Rounding them up keeps an effect from appearing before its cause."""
+_PROBATION: Final = 60.0
+"""Seconds that a container without a probe must run before its start counts. It is ready immediately."""
+_MAX_RECREATE_GAP: Final = 30.0
+"""Seconds without pods after which a workload is considered to have been scaled to zero."""
 
 
 @dataclasses.dataclass(slots=True)
 class _Revision:
-    """A revision of a workload. ``has_worked`` is true if it had a healthy pod when it was last current."""
+    """A revision of a workload, and when its first pod was created. ``sample`` is one of its pods."""
 
     sample: PodDetails
     at: float
-    has_worked: bool = False
 
 
 @dataclasses.dataclass(slots=True)
@@ -51,26 +67,46 @@ class _Workload:
     Attributes:
         revisions: The revisions that have not been undone. The last one is current.
         present: The hashes of the revisions that had pods in the previous scan.
+        live_at: When the workload was last seen with a pod that was not terminating.
+        starts: For each revision, the latest start of a container that then became ready.
+        on_probation: The ready pods whose start is not in ``starts`` yet, and is forgotten if they crash.
     """
 
     services: tuple[ServiceKey, ...]
     revisions: list[_Revision] = dataclasses.field(default_factory=list)
     present: tuple[str, ...] = ()
-    has_pods: bool = True
-    ready_at: float = 0.0
+    pods: tuple[str, ...] = ()
+    failed_pods: tuple[str, ...] = ()
+    scanned_at: float = 0.0
+    live_at: float = 0.0
+    starts: dict[str, float] = dataclasses.field(default_factory=dict)
+    on_probation: dict[str, PodDetails] = dataclasses.field(default_factory=dict)
+    never_ran: bool = False
     failure: FailingWorkload | None = None
+
+    def count_cleared_revisions(self) -> int:
+        """Return the length of ``revisions`` up to the last one with which a container has become ready."""
+        cleared = {*self.starts, *(each.revision for each in self.on_probation.values())}
+        return max(
+            (n for n, each in enumerate(self.revisions, 1) if each.sample.revision in cleared), default=0
+        )
 
 
 @dataclasses.dataclass(slots=True)
 class _Event:
-    """A raw event. Its services and image IDs become known later, so it is described only when read."""
+    """A raw event. Its services and image IDs become known later, so it is described only when read.
+
+    ``working`` is the last cleared revision, and ``successor`` is the revision that replaced it.
+    """
 
     at: float
     action: str
     workload: _Workload
     revision: _Revision
     previous: _Revision | None = None
+    differences: tuple[str, ...] = ()
     working: _Revision | None = None
+    successor: _Revision | None = None
 
 
 def list_main_services(services: tuple[ServiceKey, ...]) -> tuple[ServiceKey, ...]:
@@ -125,93 +161,110 @@ class WorkloadTracker:
     def _update_workload(self, workload: _Workload, pods: _Pods, now: float) -> None:
         before = workload.failure, workload.present
         live = [(pod, details) for pod, details in pods if not pod.terminating]
-        workload.has_pods = bool(live)
+        workload.pods = tuple(pod.uid for pod, _ in live[:MAX_LISTED_PODS])
         for pod, _ in live:
             if services := self._find_services(pod.uid):
                 workload.services = tuple(sorted(services, key=lambda s: (":" in s.name, s))[:_MAX_SERVICES])
                 break
-        healthy = [details for _, details in live if details.ready_at and not _find_failure(details, now)]
-        self._update_revisions(workload, pods, {details.revision for details in healthy}, now)
-        self._update_failure(workload, live, healthy, now)
+        healthy = {pod.uid: each for pod, each in live if each.ready_at and not _find_failure(each, now)}
+        _record_starts(workload, {pod.uid for pod, _ in live}, healthy, now)
+        self._update_revisions(workload, pods, now)
+        self._update_failure(workload, live, now, has_healthy=bool(healthy))
+        workload.scanned_at = now
+        if live:
+            workload.live_at = now
         if before != (workload.failure, workload.present):
             for listener in self.listeners:
                 for service in workload.services:
                     listener(service)
 
-    def _update_revisions(self, workload: _Workload, pods: _Pods, healthy: set[str], now: float) -> None:
+    def _update_revisions(self, workload: _Workload, pods: _Pods, now: float) -> None:
         oldest: dict[str, PodDetails] = {}
         for _, details in sorted(pods, key=lambda each: each[1].created_at):
             oldest.setdefault(details.revision, details)
+        live = {details.revision: details for pod, details in pods if not pod.terminating}
         # A rollout begins when a revision's first pod appears. The newest pod does not identify the current
         # revision, because the old revision still replaces its pods while a rollout is stuck.
         for revision, details in oldest.items():
-            at = details.created_at + _RESOLUTION
-            if revision not in workload.present and (
-                not workload.revisions or at >= workload.revisions[-1].at
-            ):
-                self._switch_revision(workload, _Revision(details, at, revision in healthy))
+            new = _Revision(details, details.created_at + _RESOLUTION)
+            if revision in workload.present or (workload.revisions and new.at < workload.revisions[-1].at):
+                continue
+            # With the Recreate strategy, a rollout begins earlier, by stopping all of the old pods.
+            is_recreated = live.keys() == {revision} and workload.live_at
+            was_scaled_to_zero = not workload.present and new.at > workload.scanned_at + _MAX_RECREATE_GAP
+            began_at = workload.live_at - _RESOLUTION if is_recreated and not was_scaled_to_zero else new.at
+            self._switch_revision(workload, new, min(began_at, new.at))
         workload.present = tuple(oldest)
-        live = {details.revision: details for pod, details in pods if not pod.terminating}
         if not live:
             return
         # Undoing a stuck rollout creates no pod. It only removes the pods of the new revision.
         if workload.revisions[-1].sample.revision not in oldest:
-            self._switch_revision(workload, _Revision(max(live.values(), key=lambda d: d.created_at), now))
+            self._switch_revision(
+                workload, _Revision(max(live.values(), key=lambda d: d.created_at), now), now
+            )
         current = workload.revisions[-1]
         if (sample := live.get(current.sample.revision)) is not None:
-            current.has_worked = sample.revision in healthy
-            if not current.sample.image_ids:
-                current.sample = sample
+            # Keep the first image IDs and the first manager that become known for the revision.
+            known = current.sample
+            manager = sample if known.managed_by == UNKNOWN_MANAGER else known
+            current.sample = msgspec.structs.replace(
+                sample,
+                image_ids=known.image_ids or sample.image_ids,
+                managed_by=manager.managed_by,
+                helm_release=manager.helm_release,
+            )
 
-    def _switch_revision(self, workload: _Workload, new: _Revision) -> None:
+    def _switch_revision(self, workload: _Workload, new: _Revision, at: float) -> None:
         revisions = workload.revisions
         hashes = [each.sample.revision for each in revisions]
         if hashes[-1:] == [new.sample.revision]:
             return  # The workload was scaled up from zero.
-        if new.sample.revision in hashes:
-            self._events.append(_Event(new.at, ROLLOUT_UNDONE, workload, new, revisions[-1]))
-            del revisions[hashes.index(new.sample.revision) :]
-        elif revisions:
-            working = next((each for each in reversed(revisions) if each.has_worked), None)
-            self._events.append(_Event(new.at, ROLLED_OUT, workload, new, revisions[-1], working))
+        if revisions:
+            differences = _list_differences(revisions[-1].sample.template, new.sample.template)
+            event = _Event(at, ROLLED_OUT, workload, new, revisions[-1], differences)
+            self._events.append(event)
+            if new.sample.revision in hashes:
+                event.action = ROLLOUT_UNDONE
+                del revisions[hashes.index(new.sample.revision) :]
+            elif cleared := workload.count_cleared_revisions():
+                event.working, event.successor = [*revisions, new][cleared - 1 : cleared + 1]
         revisions.append(new)
         del revisions[:-_MAX_REVISIONS]
 
-    def _update_failure(
-        self, workload: _Workload, live: _Pods, healthy: list[PodDetails], now: float
-    ) -> None:
+    def _update_failure(self, workload: _Workload, live: _Pods, now: float, *, has_healthy: bool) -> None:
         failing = [
             (pod, details, problem) for pod, details in live if (problem := _find_failure(details, now))
         ]
-        if workload.failure and not failing and not healthy:
+        if workload.failure and not failing and not has_healthy:
             # Replacing the failing pods does not end a failure until one of the new pods is ready.
             failing = [(pod, details, details.problem) for pod, details in live if details.problem]
         if not failing:
             workload.failure = None
-            workload.ready_at = max((each.ready_at for each in healthy), default=workload.ready_at)
+            workload.never_ran = bool(live) and all(details.never_ran for _, details in live)
             return
         failing.sort(key=lambda each: each[1].created_at, reverse=True)
         times = [problem.at + _RESOLUTION for *_, problem in failing]
-        # Kubernetes shows only the latest crash, so keep the time of the first one.
-        since = workload.failure.since if workload.failure else min(times)
-        if workload.failure is None:
+        never_ran = all(details.never_ran for _, details, _ in failing)
+        if workload.failure:
+            # Kubernetes shows only the latest state, so remember the first crash, and that a pod has run.
+            since, workload.never_ran = workload.failure.since, never_ran and workload.never_ran
+        else:
+            since, workload.never_ran = min(times), never_ran
             self._events.append(_Event(since, PODS_FAILING, workload, workload.revisions[-1]))
-        earlier = (each.ready_at for each in healthy if each.ready_at < since)
+        workload.failed_pods = tuple(pod.uid for pod, *_ in failing[:MAX_LISTED_PODS])
         workload.failure = FailingWorkload(
             services=workload.services,
             since=since,
             latest=max(times),
-            ready_at=max(earlier, default=workload.ready_at),
-            created_at=failing[-1][1].created_at + _RESOLUTION,
             count=len(failing),
             pods=[_describe_pod(*each) for each in failing[:MAX_LISTED_PODS]],
         )
 
     def describe_workloads(self, is_down: Callable[[ServiceKey], object]) -> WorkloadReport:
         workloads = list(self._workloads.values()) if self._is_current else []
-        stopped = {key for each in workloads if not each.has_pods for key in each.services if is_down(key)}
+        stopped = {key for each in workloads if not each.pods for key in each.services if is_down(key)}
         if stopped:
-            stopped -= {key for each in workloads if each.has_pods for key in each.services}
+            stopped -= {key for each in workloads if each.pods for key in each.services}
         return WorkloadReport(
             is_current=self._is_current,
             failing=[each.failure for each in workloads if each.failure][:MAX_FAILING_WORKLOADS],
@@ -219,6 +272,49 @@ class WorkloadTracker:
             events=[_describe_event(event) for event in self._events],
             events_since=self._events[0].at if len(self._events) == MAX_EVENTS else 0.0,
         )
+
+    def list_evidence(self, names: Collection[str]) -> list[WorkloadEvidence]:
+        """Describe the workloads of the services that have the given names."""
+        return [
+            WorkloadEvidence(
+                namespace=namespace,
+                workload=name,
+                services=each.services,
+                is_failing=each.failure is not None,
+                cleared_at=max([0.0, *each.starts.values(), *map(_get_start, each.on_probation.values())]),
+                untested=[r.sample.revision for r in each.revisions[each.count_cleared_revisions() :]],
+                never_ran=each.never_ran,
+                pods=[*each.pods, *each.failed_pods],
+            )
+            for (namespace, name), each in self._workloads.items()
+            if self._is_current and any(key.name in names for key in each.services)
+        ]
+
+
+def _record_starts(workload: _Workload, live: set[str], healthy: dict[str, PodDetails], now: float) -> None:
+    proven = [details for uid, details in workload.on_probation.items() if uid not in live]
+    workload.on_probation = {}
+    for uid, details in healthy.items():
+        if details.has_probe or now >= _get_start(details) + _PROBATION:
+            proven.append(details)
+        else:
+            workload.on_probation[uid] = details
+    starts = workload.starts
+    for details in proven:
+        starts[details.revision] = max(starts.pop(details.revision, 0.0), _get_start(details))
+    for revision in list(starts)[:-_MAX_REVISIONS]:
+        del starts[revision]
+
+
+def _get_start(details: PodDetails) -> float:
+    return details.started_at or details.created_at  # An older operator does not report the start.
+
+
+def _list_differences(old: str, new: str) -> tuple[str, ...]:
+    parts = set(old.split(",")) ^ set(new.split(","))
+    if not all("=" in each for each in parts):
+        return ("pod template",)  # An older operator reports a single hash.
+    return tuple(sorted({each.partition("=")[0] for each in parts}))
 
 
 def _find_failure(details: PodDetails, now: float) -> PodProblem | None:
@@ -243,10 +339,14 @@ def _describe_event(event: _Event) -> WorkloadEvent:
     new, old = event.revision.sample, (event.previous or event.revision).sample
     # A restart can pull a different image for a tag such as `latest`, which makes it a real change.
     has_new_image = bool(new.image_ids and old.image_ids) and new.image_ids != old.image_ids
-    is_restart = event.action == ROLLED_OUT and new.template == old.template and not has_new_image
+    is_restart = event.action == ROLLED_OUT and set(event.differences) <= {RESTART_ANNOTATION}
+    differences = [each for each in event.differences if each not in {RESTART_ANNOTATION, "image"}]
+    if has_new_image and new.images == old.images:
+        differences.append("image digest")
+    successor = event.successor or event.revision
     return WorkloadEvent(
         at=event.at,
-        action=RESTARTED if is_restart else event.action,
+        action=RESTARTED if is_restart and not has_new_image else event.action,
         services=list_main_services(event.workload.services),
         namespace=new.namespace,
         workload=new.workload,
@@ -254,4 +354,8 @@ def _describe_event(event: _Event) -> WorkloadEvent:
         working_revision=event.working.sample.revision if event.working else "",
         images=tuple(image for image in new.images if image not in old.images),
         previous_images=tuple(image for image in old.images if image not in new.images),
+        differences=tuple(differences),
+        replaced_at=successor.at,
+        managed_by=successor.sample.managed_by,
+        helm_release=successor.sample.helm_release,
     )

@@ -10,16 +10,17 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.installation import SidecarCounts
 from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.rejections import Rejection, RejectionReport
-from rollbook_registry.configs.core.listener_reports import ListeningReport
-from rollbook_registry.configs.core.pod_health import PodHealthReport
+from rollbook_registry.configs.core.listener_reports import ListeningReport, PodHealthReport
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
-from rollbook_registry.replication.client_reports import ClientReport, UsageQuestion, UsageReport
+from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.messages import (
     ClientAnswer,
     ClientRequest,
@@ -81,7 +82,7 @@ Report = (
     | PodHealthReport
     | RejectionReport
     | NacosClientReport
-    | UsageReport
+    | msgspec.Raw
     | SidecarCounts
     | str
 )
@@ -122,7 +123,7 @@ class ClientQueries:
         self.describe_deliveries: Callable[[], PodDeliveries] = PodDeliveries
         self.describe_pod_health: Callable[[list[str]], PodHealthReport] = lambda _: PodHealthReport()
         self.describe_nacos_clients: Callable[[], NacosClientReport] = NacosClientReport
-        self.describe_usage: Callable[[UsageQuestion], UsageReport] = lambda _: UsageReport()
+        self.describe_usage: Callable[[msgspec.Raw], msgspec.Raw] = lambda _: msgspec.Raw(b"\x80")  # {}
         self.list_rejections: Callable[[], list[Rejection]] = list
         self.get_notification_failure: Callable[[], str] = str
         self.count_sidecars: Callable[[], SidecarCounts] = SidecarCounts

@@ -21,13 +21,12 @@ from rollbook_common.api.encryption import NO_KEY
 from rollbook_common.api.installation import SidecarCounts
 from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.rejections import RejectionReport
-from rollbook_registry.configs.core.listener_reports import ListeningReport
-from rollbook_registry.configs.core.pod_health import PodHealthReport
+from rollbook_registry.configs.core.listener_reports import ListeningReport, PodHealthReport
 from rollbook_registry.discovery.outage_detection import OutageState
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
 from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
 from rollbook_registry.naming.reports.event_history import ChangeNotice
-from rollbook_registry.replication.client_reports import ClientReport, UsageQuestion, UsageReport
+from rollbook_registry.replication.client_reports import ClientReport
 
 PROTOCOL_VERSION: Final = 1
 """Peers may be one version ahead or behind, which allows rolling upgrades and rollbacks."""
@@ -433,13 +432,15 @@ class ClientAnswer(PeerMessage, frozen=True, kw_only=True, tag="clientreport"):
 
 
 class UsageRequest(PeerMessage, frozen=True, kw_only=True, tag="usage"):
+    """A question from the ``incidents`` package, which encodes both the question and its answer."""
+
     n: int
-    question: UsageQuestion
+    question: msgspec.Raw
 
 
 class UsageAnswer(PeerMessage, frozen=True, kw_only=True, tag="usagereport"):
     n: int
-    report: UsageReport
+    report: msgspec.Raw
 
 
 AnyPeerMessage = (

@@ -10,11 +10,11 @@ from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod
 
 from rollbook_common.kubernetes.pod_report_format import RELAY_KEY, ReportedState
+from rollbook_common.kubernetes.pods import has_lost_readiness
 from rollbook_common.settings.declarations import settings_command
 from rollbook_operator.core.pod_report_builder import (
     create_pod_reports,
     find_setup_problems,
-    has_lost_readiness,
     read_pod_state,
 )
 from rollbook_operator.core.readiness_gate_rules import has_default_gate

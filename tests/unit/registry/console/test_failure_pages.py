@@ -11,7 +11,6 @@ from click.testing import CliRunner
 from tests.support.console.config_reviews import find_version
 from tests.support.console.html_client import visitor
 from tests.support.console.incident import (
-    ORDERS,
     SETTINGS,
     put,
     replay_three_failures,
@@ -22,7 +21,7 @@ from tests.support.timeouts import until
 
 from rollbook.model.configs import make_config_key
 from rollbook_cli.commands import main
-from rollbook_common.api.failures import Failure, FailureReport
+from rollbook_common.api.failures import Failure
 from rollbook_common.api.timeline import Suspect, Suspects, TimelineEntry
 from rollbook_registry.console.views.incidents import group_incidents
 
@@ -50,7 +49,7 @@ async def test_shared_suspects_and_caveats_appear_once(registry, ann):
             "common.yml/history/1",
             "diff?from=1&amp;to=2",
             "rollout undo",
-            "not proof",
+            "not proven",
             "may be missing",
         ):
             assert page.count(text) == 1, text
@@ -109,12 +108,10 @@ async def test_each_suspect_has_one_remedy(registry, ann, monkeypatch, gray, fie
     )
     suspect = Suspect(change=change, is_current=True, **{"previous_version": 0, "is_undone": False} | fields)
 
-    async def explain_failures(*_, **__):
-        return FailureReport(failures=[failure]), {ORDERS: Suspects(suspects=[suspect], failure=failure)}
+    async def explain_service(*_):
+        return Suspects(suspects=[suspect], failure=failure)
 
-    monkeypatch.setattr(
-        "rollbook_registry.incidents.suspects.SuspectFinder.explain_failures", explain_failures
-    )
+    monkeypatch.setattr("rollbook_registry.incidents.suspects.SuspectFinder.explain_service", explain_service)
     page = await ann.open(f"{SERVICES}/orders")
     assert "30 s after the failure began" in page
     assert in_console in page

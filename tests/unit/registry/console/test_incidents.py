@@ -19,7 +19,7 @@ from rollbook.model.configs import make_config_key
 from rollbook_common.api.timeline import TimelineEntry
 from rollbook_registry.console.framework.rendering import choose_namespace_color
 from rollbook_registry.incidents import timeline
-from rollbook_registry.replication.client_reports import UsageQuestion
+from rollbook_registry.incidents.core.reports import UsageQuestion
 
 pytestmark = pytest.mark.slow
 

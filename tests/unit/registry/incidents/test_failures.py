@@ -18,7 +18,7 @@ from rollbook._session.core.state import SessionState
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.incidents import usage
-from rollbook_registry.replication.client_reports import UsageQuestion
+from rollbook_registry.incidents.core.reports import UsageQuestion
 
 pytestmark = pytest.mark.slow
 
@@ -86,10 +86,10 @@ async def test_a_restart_that_crashes_is_blamed_on_the_configuration_through_any
             await read_at_startup(second, uid, "orders.yml")
             (failure,) = (await get(third, "/failures"))["failures"]
             assert [(pod["name"], pod["detail"]) for pod in failure["pods"]] == [(uid, "exit code 1")]
-            assert await list_suspects(third) == [("orders.yml", 1)]
+            assert await list_suspects(third) == [("orders.yml", 1), ("orders", UNDO)]
             assert await list_rollouts(third) == ["restarted"]
             assert (await get(third, "/outages"))["outages"] == []
-            assert first.server.configs.pod_health.describe_pods([uid]).pods[uid].details is None
+            assert first.server.usage.pod_health.describe_pods([uid]).pods[uid].details is None
 
 
 @pytest.mark.parametrize("state", [CRASHING, "ImagePullBackOff"])
@@ -99,7 +99,8 @@ async def test_a_bad_image_comes_before_an_earlier_change(registry, pods, state)
         await put(registry, "orders.yml", f"level: {level}")
     uid = await pods.run_pod("orders", "bbb", image="app:2", state=state)
     await read_at_startup(registry, uid, "orders.yml")
-    assert await list_suspects(registry) == [("orders", UNDO), ("orders.yml", 1)]
+    configs = [("orders.yml", 1)] if state == CRASHING else []
+    assert await list_suspects(registry) == [("orders", UNDO), *configs]
     await pods.run_pod("orders", services=["orders"], number=1)
     assert await list_rollouts(registry) == ["rolled_out"], "a new pod of the old revision is not an undo"
     await pods.delete_pod(uid)
@@ -123,7 +124,7 @@ async def test_the_undo_skips_a_revision_that_also_failed(registry, pods, second
     failed = await pods.run_pod("orders", "bbb", image="app:2", state=CRASHING, age=60)
     await pods.run_pod("orders", "ccc", image=second_image, state=CRASHING)
     await pods.delete_pod(failed)
-    assert await list_suspects(registry) == [("orders", UNDO)]
+    assert await list_suspects(registry) == [("orders", UNDO)] * 2
 
 
 async def test_the_undo_of_a_stateful_set_deletes_the_stuck_pod(registry, pods):
@@ -182,20 +183,20 @@ async def test_a_service_without_callers_fails_when_it_loses_its_healthy_instanc
 
 
 @pytest.mark.parametrize(
-    ("common", "expected"),
+    ("content", "expected"),
     [
-        ("harmless: true", [("orders.yml", 3), ("common.yml", 1)]),
-        ("pool:\n\tsize: 1", [("common.yml", 1), ("orders.yml", 3)]),
+        ("pool: -1", [("common.yml", 1), ("orders.yml", 3)]),
+        ("pool:\n\tsize: 1", [("orders.yml", 3), ("common.yml", 1)]),
     ],
 )
-async def test_each_configuration_has_one_rollback_and_shared_changes_come_last(registry, common, expected):
+async def test_broken_content_comes_first_and_a_shared_change_keeps_its_place(registry, content, expected):
     await put(registry, "orders.yml", "pool: 10")
     await put(registry, "common.yml", COMMON)
     async with run_application(registry, "gateway", calls=["orders"]):
         async with run_application(registry, "orders"):
-            for size in (0, 10, -1):
-                await put(registry, "orders.yml", f"pool: {size}")
-            await put(registry, "common.yml", common)
+            for text in ("pool: 0", "pool: 10", content):
+                await put(registry, "orders.yml", text)
+            await put(registry, "common.yml", "harmless: true")
             await wait_until_reached(registry, "orders", 2)
         await until(lambda: registry.server.registry.outages.find_outage(ORDERS))
 

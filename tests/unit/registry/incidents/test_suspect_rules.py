@@ -11,19 +11,23 @@ from rollbook_registry.incidents.core.suspect_rules import FailureTimes, choose_
 
 NOW = 1_000_000
 DAY = 86_400
-RUNNING = FailureTimes(NOW, NOW + 100, ready_at=NOW - 3 * DAY, created_at=NOW - 3 * DAY - 10)
-STARTING = RUNNING._replace(created_at=NOW - 10)
+RUNNING = FailureTimes(NOW, NOW + 100, cleared_at=NOW - 3 * DAY)
+RESTARTED = RUNNING._replace(cleared_at=NOW - 99)
+UNKNOWN = RUNNING._replace(cleared_at=0)
 
 CASES = {
-    "a running pod worked with the previous version": (RUNNING, {300: "b", 60: "c"}, (3, 2)),
-    "a starting pod has tested neither version": (STARTING, {300: "b", 60: "c"}, (3, 1)),
-    "a restart exposes an old change": (STARTING, {2 * DAY: "b", DAY: "c"}, (3, 2)),
-    "an old change does not explain a running pod": (RUNNING, {DAY: "b"}, None),
+    "a rollback skips every untested version": (RUNNING, {300: "b", 60: "c"}, (3, 1)),
+    "a rollback keeps a cleared version": (RESTARTED, {300: "b", 60: "c"}, (3, 2)),
+    "an untested change is a suspect at any age": (RUNNING, {2 * DAY: "b", DAY: "c"}, (3, 1)),
+    "a recent cleared change is a suspect": (RESTARTED, {300: "b"}, (2, 1)),
+    "an old cleared change is not": (RESTARTED, {DAY: "b"}, None),
+    "without pods, the previous version is restored": (UNKNOWN, {300: "b", 60: "c"}, (3, 2)),
+    "without pods, an old change is not a suspect": (UNKNOWN, {DAY: "b"}, None),
     "rolled back content is skipped": (RUNNING, {300: "b", 200: "a", 60: "c"}, (4, 3)),
     "the same mistake is made again": (RUNNING, {300: "b", 200: "a", 60: "b"}, (4, 3)),
     "a rollback is not reverted": (RUNNING, {400: "b", 300: "c", 60: "b"}, (4, 0)),
-    "a successful fix is not a suspect": (RUNNING._replace(ready_at=NOW - 99), {300: "b", 200: "a"}, None),
-    "broken content is skipped": (RUNNING, {300: "broken", 60: "c"}, (3, 1)),
+    "a successful rollback is not reverted": (RESTARTED, {300: "b", 200: "a"}, (3, 0)),
+    "broken content is skipped": (RESTARTED, {300: "broken", 60: "c"}, (3, 1)),
     "the same content is not a change": (RUNNING, {60: "a"}, None),
     "a deletion is restored": (RUNNING, {60: ""}, (2, 1)),
     "a deletion has been restored": (RUNNING, {60: "", -20: "a"}, (2, "undone")),

@@ -86,6 +86,10 @@ async def _fetch_leads(api: ApiClient, failure: Failure) -> str:
     text = ""
     for pod in failure.pods[:1]:
         text += f"; pod {pod.namespace}/{pod.name} {POD_PROBLEMS.get(pod.problem, pod.problem)}"
+    for root in found.failed_dependencies[:1]:
+        return f"{text}; it depends on {root.key}, which began to fail first"
+    if found.is_ambiguous:
+        text += "; a rollout and a configuration are both untested"
     for suspect in found.suspects[:1]:
         change = suspect.change
         name = f"a rollout of {change.workload}" if change.workload else f"a change to {change.name}"

@@ -15,7 +15,7 @@ from rollbook.model.config_responses import (
 from rollbook.model.configs import POD_ID_PREFIX, PROCESS_ID_PREFIX
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.program.pacing import run_paced
-from rollbook_registry.configs.core.pod_health import PodHealthReport
+from rollbook_registry.configs.core.listener_reports import PodHealthReport
 from rollbook_registry.naming.reports.client_health import ClientOrigin, describe_clients
 
 if TYPE_CHECKING:

@@ -45,8 +45,11 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.listener_reports import ConfigClientState, ListeningReport
-    from rollbook_registry.configs.core.pod_health import PodHealthReport
+    from rollbook_registry.configs.core.listener_reports import (
+        ConfigClientState,
+        ListeningReport,
+        PodHealthReport,
+    )
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.incidents.usage import ServiceUsage
     from rollbook_registry.replication.replicator import Replication
@@ -222,7 +225,7 @@ class ConfigClientsApi:
             answers = await collect_reports(
                 replication,
                 lambda others: others.ask_pod_health(uids, timeout=REPLICA_TIMEOUT),
-                lambda: self._center.pod_health.describe_pods(uids),
+                lambda: self._usage.pod_health.describe_pods(uids),
             )
             silent = {ordinal for ordinal, answer in answers.items() if answer is None}
             found.silent_replicas = sorted(silent.union(found.silent_replicas))

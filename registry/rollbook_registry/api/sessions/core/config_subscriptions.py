@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.discovery.subscriptions.list_frames import ListEncoding
+    from rollbook_registry.incidents.core.pod_health import PodHealthTable
 
 _NOT_ANSWERED: Final = "not answered"
 """A placeholder hash that matches neither a real MD5 hash nor the empty hash of a missing configuration."""
@@ -76,6 +77,7 @@ class ConfigServices(NamedTuple):
     center: ConfigCenter
     queue: RequestQueue
     frames: ConfigFrames
+    pod_health: PodHealthTable
 
 
 class SessionConfigs:

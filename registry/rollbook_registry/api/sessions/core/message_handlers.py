@@ -219,7 +219,7 @@ class RegistrySession:
             self._configs.end_session()
             self._configs = None
         if self._is_operator and self._config_services is not None:
-            self._config_services.center.pod_health.remove_reporter(self._transport)
+            self._config_services.pod_health.remove_reporter(self._transport)
         lease = self.lease
         if lease is not None:
             self._registry.apply(lambda c, now: c.registrations.detach_lease(lease, self, now))
@@ -403,7 +403,7 @@ class RegistrySession:
         for n, pod in enumerate(frame.pods):
             check_id(pod.uid, f"pods[{n}].uid")
         if self._config_services is not None:
-            self._config_services.center.pod_health.update(self._transport, frame.pods, frame.gone)
+            self._config_services.pod_health.update(self._transport, frame.pods, frame.gone)
 
     def _apply_and_confirm(self, frame_id: int, command: Callable[[Catalog, float], object]) -> None:
         self._registry.apply(command)

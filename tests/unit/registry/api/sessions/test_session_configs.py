@@ -93,7 +93,7 @@ class Harness:
     def __init__(self, center, directory):
         self.center = center
         self.encoding = CountingEncoding()
-        self.services = ConfigServices(center, ConfigRequestQueue(center), ConfigFrames())
+        self.services = ConfigServices(center, ConfigRequestQueue(center), ConfigFrames(), None)
         self.registry = Registry(
             RegistrySettings(data_dir=directory, auth="none"), clock=time.monotonic, wall=time.time
         )

@@ -56,7 +56,7 @@ class Simulation:
         self.random = random.Random(seed)
         self.center = center
         self.confirm_current = center.confirm_current
-        self.services = ConfigServices(center, ConfigRequestQueue(center), ConfigFrames())
+        self.services = ConfigServices(center, ConfigRequestQueue(center), ConfigFrames(), None)
         settings = RegistrySettings(data_dir=directory, auth="none")
         self.registry = Registry(settings, clock=time.monotonic, wall=time.time)
         self.client = SessionState(LeaseId("client"))

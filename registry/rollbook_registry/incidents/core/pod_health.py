@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
-from rollbook.protocol import PodHealth  # msgspec needs this at run time
+from rollbook_registry.configs.core.listener_reports import PodHealthReport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
+
+    from rollbook.protocol import PodHealth
 
 MAX_SILENCE: Final = 15.0
 """Seconds without a message from the operator after which its reports no longer prove anything."""
@@ -25,14 +27,6 @@ MAX_TERMINATIONS: Final = 10_000
 class Reporter(Protocol):
     @property
     def last_message_at(self) -> float: ...
-
-
-class PodHealthReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The current health of some pods, and the seconds since they last failed or began to terminate."""
-
-    pods: dict[str, PodHealth] = {}
-    failed_ago: dict[str, float] = {}
-    terminated_ago: dict[str, float] = {}
 
 
 class PodHealthTable:

@@ -1,0 +1,124 @@
+"""Identifies a pod's workload and revision, and the tool that deploys the workload."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from rollbook_common.api.timeline import ANNOTATION, LABEL
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    _Object = Mapping[str, Any]
+
+_MAX_NAME_LENGTH: Final = 300
+_MAX_PARTS: Final = 60
+_BUILT_IN_KINDS: Final = frozenset({"deployment", "statefulset", "daemonset"})
+_REPLICA_SET_OWNERS: Final = {"pod-template-hash": "deployment", "rollouts-pod-template-hash": "rollout"}
+
+_PER_POD_FIELDS: Final = frozenset(
+    {"containers", "initContainers", "ephemeralContainers", "nodeName", "hostname"}
+)
+_RARELY_CHANGED: Final = re.compile(
+    "name|terminationMessage.*|dnsPolicy|enableServiceLinks|preemptionPolicy|priority|restartPolicy|"
+    "schedulerName|serviceAccount"
+)
+"""Fields that every pod has. They share one hash, which keeps the reports small."""
+_PER_POD_METADATA: Final = re.compile(
+    r"(pod-template|controller-revision)-hash|pod-template-generation|/pod-(name|index)$|cni|k8s\.ovn\.org/|"
+    r"^topology\.kubernetes\.io/|kruise\.io/|^(status|trust)\.rollbook\.io/"
+)
+"""Labels and annotations that controllers and network plugins write, rather than the workload's author."""
+_PER_POD_TEXT: Final = re.compile(
+    r'kube-api-access-\w+|"key":"metadata.name","operator":"In","values":\[.*?\]'
+)
+"""The name of the token's volume, and the affinity that ties a DaemonSet's pod to its node."""
+
+
+class Manager(NamedTuple):
+    """The tool that deploys a workload. `PodDetails` explains the fields."""
+
+    managed_by: str = ""
+    helm_release: str = ""
+
+
+def find_workload(metadata: _Object) -> tuple[str, str]:
+    """Return the workload as kubectl names it, and the hash that identifies its revision."""
+    labels, owner = metadata.get("labels") or {}, _find_controller(metadata)
+    if not owner:
+        return f"pod/{metadata['name']}", ""
+    for label, kind in _REPLICA_SET_OWNERS.items():
+        if owner["kind"] == "ReplicaSet" and label in labels:
+            return f"{kind}/{owner['name'].removesuffix('-' + labels[label])}", labels[label]
+    kind, group = owner["kind"].lower(), owner.get("apiVersion", "apps").partition("/")[0]
+    if kind in _BUILT_IN_KINDS and group != "apps":
+        kind = f"{kind}.{group}"  # OpenKruise has its own StatefulSet and DaemonSet.
+    revision = labels.get("controller-revision-hash", "").rpartition("-")[2]
+    return f"{kind}/{owner['name']}"[:_MAX_NAME_LENGTH], revision
+
+
+def make_workload_path(namespace: str, workload: str) -> str:
+    """Return the API path of a workload that kubectl can roll back, or an empty string for any other."""
+    kind, _, name = workload.partition("/")
+    return f"/apis/apps/v1/namespaces/{namespace}/{kind}s/{name}" if kind in _BUILT_IN_KINDS else ""
+
+
+def find_manager(metadata: _Object) -> Manager:
+    """Return the tool that deploys a workload, given the workload's metadata."""
+    if owner := _find_controller(metadata):
+        return Manager(f"{owner['kind']} {owner['name']}")
+    writers = [
+        each
+        for each in metadata.get("managedFields") or ()
+        if "f:template" in (each.get("fieldsV1") or {}).get("f:spec", {})
+    ]
+    annotations = metadata.get("annotations") or {}
+    if release := annotations.get("meta.helm.sh/release-name"):
+        # If kubectl or Flux has made the latest change, `helm rollback` would undo an earlier one instead.
+        latest: _Object = max(writers, key=lambda each: each.get("time", ""), default={})
+        namespace = annotations.get("meta.helm.sh/release-namespace") or metadata["namespace"]
+        is_by_helm = latest.get("manager", "").startswith("helm") and latest["manager"] != "helm-controller"
+        return Manager(f"Helm release {release}", f"{namespace}/{release}" if is_by_helm else "")
+    # A GitOps tool would revert an undo, and a tool that uses server-side apply would report a conflict.
+    for each in writers:
+        name = each.get("manager", "")
+        if name.startswith("argocd") or each.get("operation") == "Apply":
+            return Manager(name)
+    return Manager()
+
+
+def _find_controller(metadata: _Object) -> _Object:
+    return next((each for each in metadata.get("ownerReferences") or () if each.get("controller")), {})
+
+
+def hash_template(pod: _Object, containers: list[_Object], revision: str) -> str:
+    """Hash each part of a pod's template, so that the registry can say how two revisions differ."""
+    fields = [(name, value) for name, value in pod["spec"].items() if name not in _PER_POD_FIELDS]
+    for container in containers:
+        fields += [(name, value) for name, value in container.items() if name != "lifecycle"]
+        # The drain hook contains a random secret.
+        hooks = (container.get("lifecycle") or {}).items()
+        fields += [(name, hook) for name, hook in hooks if "/drain/wait" not in str(hook)]
+    for prefix, field in ((ANNOTATION, "annotations"), (LABEL, "labels")):
+        items = sorted((pod["metadata"].get(field) or {}).items())
+        fields += [(prefix + name, value) for name, value in items if not _PER_POD_METADATA.search(name)]
+    parts: dict[str, list[object]] = {}
+    for name, value in fields:
+        is_listed = not _RARELY_CHANGED.fullmatch(name) and (name in parts or len(parts) < _MAX_PARTS)
+        parts.setdefault(name if is_listed else "other fields", []).append(value)
+    hashes = []
+    for name, values in sorted(parts.items()):
+        text = msgspec.json.encode(values, order="sorted").decode()
+        # A StatefulSet's volume claims contain the pod's name, and tracing agents inject the ReplicaSet's
+        # name.
+        text = text.replace(pod["metadata"]["name"], "").replace(revision, "")
+        hashes.append(f"{name}={hash_text(_PER_POD_TEXT.sub('', text))[:6]}")
+    return ",".join(hashes)
+
+
+def hash_text(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:12]

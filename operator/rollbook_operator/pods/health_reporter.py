@@ -1,0 +1,84 @@
+"""Reports the health of pods, together with the tool that deploys their workload."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import structlog
+
+from rollbook_common.api.failures import UNKNOWN_MANAGER
+from rollbook_operator import retry
+from rollbook_operator.core.pod_details import read_pod_health
+from rollbook_operator.core.pod_workloads import Manager, find_manager, make_workload_path
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from rollbook.protocol import PodHealth
+    from rollbook_operator.pods.pod_and_node_reader import ClusterReader
+
+log = structlog.get_logger("rollbook.operator")
+
+MAX_CONCURRENT_LOOKUPS: Final = 4
+
+
+class HealthReporter:
+    """Remembers each pod's latest report.
+
+    Pods do not show whether Helm or another tool deploys them, so this class reads the workload's metadata.
+    It does so only for pods that are starting or failing, and in the background, so that no registration
+    waits for it. When the lookup finishes, the pod's report is sent again.
+    """
+
+    def __init__(self, cluster: ClusterReader, send: Callable[[dict[str, PodHealth | None]], None]) -> None:
+        self._cluster = cluster
+        self._send = send
+        self._reports: dict[str, PodHealth] = {}
+        self._lookups: dict[tuple[str, str], tuple[asyncio.Task[None], set[str]]] = {}
+        """The lookup that is in flight for each workload and revision, and the pods that wait for it."""
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
+
+    def describe_pod(self, pod: Mapping[str, Any], default_namespace: str) -> PodHealth:
+        uid = pod["metadata"]["uid"]
+        previous = self._reports[uid].details if uid in self._reports else None
+        health = self._reports[uid] = read_pod_health(pod, default_namespace, previous, time.time())
+        if (details := health.details) is None:
+            return health
+        if previous is not None and previous.managed_by != UNKNOWN_MANAGER:
+            return self._set_manager(uid, Manager(previous.managed_by, previous.helm_release))
+        if not (path := make_workload_path(details.namespace, details.workload)):
+            return health
+        if details.problem is not None and not health.terminating:
+            key = path, details.revision
+            if key not in self._lookups:
+                self._lookups[key] = asyncio.create_task(self._look_up(key)), set()
+            self._lookups[key][1].add(uid)
+        return self._set_manager(uid, Manager(UNKNOWN_MANAGER))
+
+    def forget_pod(self, uid: str) -> None:
+        self._reports.pop(uid, None)
+
+    def cancel_lookups(self) -> None:
+        for task, _ in self._lookups.values():
+            task.cancel()
+
+    async def _look_up(self, key: tuple[str, str]) -> None:
+        try:
+            async with self._slots:
+                manager = find_manager(await self._cluster.get_metadata(key[0]))
+        except retry.API_ERRORS as error:  # The next change to the pod repeats the lookup.
+            log.debug("workload_unknown", path=key[0], error=str(error) or repr(error))
+            return
+        finally:
+            _, uids = self._lookups.pop(key)
+        self._send({uid: self._set_manager(uid, manager) for uid in uids if uid in self._reports})
+
+    def _set_manager(self, uid: str, manager: Manager) -> PodHealth:
+        health = self._reports[uid]
+        if health.details is not None:
+            details = msgspec.structs.replace(health.details, **manager._asdict())
+            health = self._reports[uid] = msgspec.structs.replace(health, details=details)
+        return health

@@ -1,0 +1,129 @@
+"""What each replica reports about its clients and workloads.
+
+Replicas of different versions exchange these types, so a new field needs a default.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.failures import FailingPod
+
+
+class UsageQuestion(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Selects the parts of a `UsageReport`.
+
+    ``reached`` and ``callers`` list service names, and ``pods`` lists pod UIDs.
+    """
+
+    reached: list[str] = []
+    dependencies_of: ServiceKey | None = None
+    watched: bool = False
+    reached_by: list[ConfigKey] = []
+    pods: list[str] = []
+    workloads: bool = False
+    callers: list[str] = []
+
+
+class ReachedService(NamedTuple):
+    """The times of the first and the last change to a configuration that a service was watching."""
+
+    service: ServiceKey
+    config: ConfigKey
+    first: float
+    last: float
+
+
+class Call(NamedTuple):
+    """The last time at which one service was seen to subscribe to another."""
+
+    caller: ServiceKey
+    callee: ServiceKey
+    at: float
+
+
+class FailingWorkload(msgspec.Struct, frozen=True, kw_only=True):
+    """A workload that has ``count`` failing pods. `FailureTimes` explains the times."""
+
+    services: tuple[ServiceKey, ...]
+    since: float
+    latest: float
+    count: int
+    pods: list[FailingPod]
+    # Older replicas require these fields.
+    ready_at: float = 0.0
+    created_at: float = 0.0
+
+
+class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):
+    """What the pods of a workload show about the changes that have reached it.
+
+    Attributes:
+        cleared_at: The latest start of a container that then became ready, or 0 if none is known.
+        untested: The revisions that are newer than the last one with such a container.
+        never_ran: Whether all of the failing pods, or else all of the pods, have never run.
+        pods: The UIDs of a few current pods, and of the pods that failed most recently.
+    """
+
+    namespace: str
+    workload: str
+    services: tuple[ServiceKey, ...]
+    is_failing: bool
+    cleared_at: float
+    untested: list[str]
+    never_ran: bool
+    pods: list[str]
+
+
+class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """A rollout, or the start of a failure.
+
+    ``working_revision`` is the last cleared revision before it. The first rollout that replaced that revision
+    created a pod at ``replaced_at``, and ``managed_by`` and ``helm_release`` say which tool started it.
+    """
+
+    at: float
+    action: str
+    services: tuple[ServiceKey, ...]
+    namespace: str
+    workload: str
+    revision: str
+    working_revision: str
+    images: tuple[str, ...]
+    previous_images: tuple[str, ...]
+    differences: tuple[str, ...] = ()
+    replaced_at: float = 0.0
+    managed_by: str = ""
+    helm_release: str = ""
+
+
+class WorkloadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One replica's report on workloads.
+
+    ``is_current`` is true if the replica holds the operator's session. Other replicas report only past
+    events.
+    """
+
+    is_current: bool = False
+    failing: list[FailingWorkload] = []
+    scaled_to_zero: list[ServiceKey] = []
+    events: list[WorkloadEvent] = []
+    events_since: float = 0.0
+
+
+class UsageReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The configurations and services that clients use. Only a combined report sets ``silent_replicas``."""
+
+    reached: list[ReachedService] = []
+    recorded_since: float = 0.0
+    dependencies: list[ServiceKey] = []
+    watched: list[ConfigKey] = []
+    silent_replicas: list[int] = []
+    pod_configs: list[tuple[str, ConfigKey]] = []
+    workloads: WorkloadReport = WorkloadReport()
+    evidence: list[WorkloadEvidence] = []
+    calls: list[Call] = []

@@ -1,0 +1,66 @@
+"""Builds the shell command that returns a workload to its last working revision.
+
+Both kubectl and Helm go back by one revision by default. That revision may have failed too, and a second run
+restores the bad one. Pods do not carry the number of their revision, so each command looks it up.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import shlex
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook_common.api.failures import FailingPod
+    from rollbook_registry.incidents.core.reports import WorkloadEvent
+
+_REVISION_NUMBERS: Final = {
+    "deployment": ("replicaset", r"{.metadata.annotations.deployment\.kubernetes\.io/revision}"),
+    "statefulset": ("controllerrevision", "{.revision}"),
+    "daemonset": ("controllerrevision", "{.revision}"),
+}
+"""For each kind that kubectl can roll back, the resource and the field that store a revision's number."""
+
+
+def make_undo_command(rollout: WorkloadEvent, pods: Sequence[FailingPod]) -> str:
+    """Return an empty string if no revision has worked, or if no command suits the workload's owner."""
+    kind, _, name = rollout.workload.partition("/")
+    namespace = rollout.namespace
+    if not rollout.working_revision or kind not in _REVISION_NUMBERS:
+        return ""
+    if rollout.helm_release:
+        command = _make_helm_command(rollout)
+    elif rollout.managed_by:
+        return ""
+    else:
+        resource, field = _REVISION_NUMBERS[kind]
+        number = _kubectl(
+            namespace, "get", f"{resource}/{name}-{rollout.working_revision}", f"-o=jsonpath={field}"
+        )
+        command = f"{_kubectl(namespace, 'rollout', 'undo', rollout.workload)} --to-revision=$({number})"
+    # A StatefulSet does not replace a pod that is not ready, even after an undo.
+    stuck = [p.name for p in pods if (p.namespace, p.name.rpartition("-")[0]) == (namespace, name)]
+    if kind == "statefulset" and stuck:
+        command += f" && {_kubectl(namespace, 'delete', 'pod', *stuck)}"
+    return command
+
+
+def _make_helm_command(rollout: WorkloadEvent) -> str:
+    # Helm stores each revision of a release in a Secret. The last one that was created before the first new
+    # pod is the bad upgrade, so the command selects the one before it.
+    namespace, _, release = rollout.helm_release.partition("/")
+    time = dt.datetime.fromtimestamp(rollout.replaced_at, dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    numbers = _kubectl(
+        namespace,
+        *("get", "secret", "-l", f"owner=helm,name={release}", "--sort-by=.metadata.creationTimestamp"),
+        f'-o=jsonpath={{.items[?(@.metadata.creationTimestamp<"{time}")].metadata.labels.version}}',
+    )
+    return (
+        f"{shlex.join(['helm', 'rollback', release, '-n', namespace])} $({numbers} | awk '{{print $(NF-1)}}')"
+    )
+
+
+def _kubectl(namespace: str, *arguments: str) -> str:
+    return shlex.join(["kubectl", *arguments, "-n", namespace])

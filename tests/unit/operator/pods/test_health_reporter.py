@@ -1,0 +1,79 @@
+"""How the operator finds the tool that deploys a workload."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from tests.support.registry.workloads import make_pod
+
+from rollbook_common.kubernetes.kubernetes_api import KubeError
+from rollbook_operator.core.pod_workloads import find_manager
+from rollbook_operator.pods.health_reporter import HealthReporter
+
+HELM = {"meta.helm.sh/release-name": "shop", "meta.helm.sh/release-namespace": "apps"}
+
+
+def make_metadata(*writers, annotations=None):
+    """Return a workload's metadata. The writers of its template are listed from the oldest to the newest."""
+    fields = [
+        {
+            "manager": name,
+            "operation": operation,
+            "time": f"2027-01-0{day}",
+            "fieldsV1": {"f:spec": {"f:template": {}}},
+        }
+        for day, (name, operation) in enumerate(writers, 1)
+    ]
+    scaler = {
+        "manager": "autoscaler",
+        "operation": "Apply",
+        "time": "2028",
+        "fieldsV1": {"f:spec": {"f:replicas": {}}},
+    }
+    return {"namespace": "shop", "annotations": annotations, "managedFields": [scaler, *fields]}
+
+
+@pytest.mark.parametrize(
+    ("metadata", "expected"),
+    [
+        (make_metadata(("kubectl-client-side-apply", "Update")), ("", "")),
+        (
+            make_metadata(("kubectl-set", "Update"), ("helm", "Apply"), annotations=HELM),
+            ("Helm release shop", "apps/shop"),
+        ),
+        (
+            make_metadata(("helm", "Apply"), ("kubectl-set", "Update"), annotations=HELM),
+            ("Helm release shop", ""),
+        ),
+        (make_metadata(("helm-controller", "Update"), annotations=HELM), ("Helm release shop", "")),
+        (make_metadata(("argocd-controller", "Update")), ("argocd-controller", "")),
+        (make_metadata(("kustomize-controller", "Apply")), ("kustomize-controller", "")),
+        ({"ownerReferences": [{"kind": "Revision", "name": "v1", "controller": True}]}, ("Revision v1", "")),
+    ],
+)
+def test_the_manager_of_a_workload(metadata, expected):
+    assert find_manager(metadata) == expected
+
+
+@pytest.mark.parametrize("is_permitted", [True, False])
+async def test_the_starting_pods_of_a_revision_share_a_lookup_that_delays_no_report(is_permitted):
+    paths, sent = [], {}
+
+    async def get_metadata(path):
+        paths.append(path)
+        if not is_permitted:
+            raise KubeError(403, "Forbidden", "no")
+        return make_metadata(("helm", "Apply"), annotations=HELM)
+
+    reporter = HealthReporter(SimpleNamespace(get_metadata=get_metadata), sent.update)
+    pods = [make_pod("orders", "bbb", state="starting", number=n) for n in range(3)]
+    for pod in (make_pod("orders"), *pods):
+        assert reporter.describe_pod(pod, "prod").details.managed_by == "unknown"
+    reporter.forget_pod(pods[2]["metadata"]["uid"])
+    await asyncio.gather(*(task for task, _ in reporter._lookups.values()))
+    assert paths == ["/apis/apps/v1/namespaces/shop/deployments/orders"]
+    assert [each.details.helm_release for each in sent.values()] == ["apps/shop"] * 2 * is_permitted
+    assert reporter.describe_pod(pods[0], "prod").details.helm_release == "apps/shop" * is_permitted
+    reporter.cancel_lookups()
