@@ -175,8 +175,10 @@ def test_a_recreate_rollout_is_blamed_for_the_outage_that_it_starts(stage, on_ca
 def test_a_helm_release_returns_to_its_last_working_revision_and_can_be_upgraded(
     stage, on_call, helm, tmp_path
 ):
-    def upgrade(checksum, pool, owner="a"):
-        manifest = make_deployment(stage, "stock", envFrom=[{"configMapRef": {"name": "settings"}}])
+    def upgrade(checksum, pool, image=stage.image):
+        manifest = make_deployment(
+            stage, "stock", image=image, envFrom=[{"configMapRef": {"name": "settings"}}]
+        )
         template = manifest["spec"]["template"]
         template["metadata"]["annotations"]["checksum/config"] = checksum
         template["spec"]["containers"][0]["command"][:0] = [
@@ -185,7 +187,7 @@ def test_a_helm_release_returns_to_its_last_working_revision_and_can_be_upgraded
             'test "$POOL" != 0 && exec "$@"',
             "sh",
         ]
-        data = {"POOL": str(pool), "OWNER": owner}
+        data = {"POOL": str(pool)}
         settings = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": data}
         (tmp_path / "templates").mkdir(exist_ok=True)
         (tmp_path / "templates/all.yaml").write_text(f"{json.dumps(manifest)}\n---\n{json.dumps(settings)}")
@@ -197,7 +199,7 @@ def test_a_helm_release_returns_to_its_last_working_revision_and_can_be_upgraded
     upgrade("1", 1)
     stage.wait_for_rollout("stock")
     on_call.wait_for("State: +healthy")
-    upgrade("1", 1, owner="b")  # This revision does not replace the pods, and must not be lost.
+    upgrade("1", 0)  # This upgrade breaks the ConfigMap without replacing the pod.
 
     on_call.publish("pool: 2")
     upgrade("2", 0)
@@ -211,12 +213,21 @@ def test_a_helm_release_returns_to_its_last_working_revision_and_can_be_upgraded
     assert remedy.startswith("helm rollback shop")
     for _ in range(2):
         on_call.follow(remedy)
-        assert helm.json("history", "shop", namespace=stage.namespace)[-1]["description"] == "Rollback to 2"
+        assert helm.json("history", "shop", namespace=stage.namespace)[-1]["description"] == "Rollback to 1"
     on_call.wait_for(r"State: +healthy.*stock.yaml published \(version 2\)[^\n]* \(untested\)")
 
     upgrade("4", 4)
     stage.wait_for_rollout("stock")
     on_call.wait_for(r"stock.yaml published \(version 2\)[^\n(]*\n")
+
+    # One change outside of Helm both modifies a field of the release and adds another field.
+    container = {"name": "app", "image": BAD_IMAGE, "env": [{"name": "POOL", "value": "0"}]}
+    patch = json.dumps({"spec": {"template": {"spec": {"containers": [container]}}}})
+    stage.kubectl("patch", "deployment/stock", "-p", patch, namespace=stage.namespace)
+    on_call.follow(list_remedies(on_call.wait_for("State: +failing.*helm rollback"))[0])
+    stage.wait_for_rollout("stock", 60)
+    upgrade("5", 5, image="rollbook/registry:dev")
+    stage.wait_for_rollout("stock", 60)
 
 
 # The application exits as soon as its sidecar has no healthy instance of `payments`.

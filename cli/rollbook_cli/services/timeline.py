@@ -143,8 +143,8 @@ async def format_suspects(api: ApiClient, found: Suspects, since: float) -> str:
         lines = ["These are leads, not proven causes. The most likely change is first."]
         if found.is_ambiguous:
             lines = [
-                "A rollout and a configuration are both untested, so Rollbook cannot tell which one",
-                "is the cause. Try the remedies in order.",
+                "Several changes are untested, so Rollbook cannot tell which one is the cause.",
+                "Try the remedies in order.",
             ]
     elif found.recorded_since < since:
         lines = ["None found among the rollouts and the configurations that you can read."]
@@ -156,6 +156,10 @@ async def format_suspects(api: ApiClient, found: Suspects, since: float) -> str:
         if has_diff and number < MAX_DIFFS:
             lines += await _fetch_diff(api, suspect)
         lines.append(make_visible(f"  {_describe_remedy(suspect)}"))
+        if suspect.command.startswith("helm"):
+            lines.append(
+                "  This undoes every upgrade of the release since a container last started successfully."
+            )
     if found.recorded_since > since - SUSPECT_SECONDS:
         lines.append(f"Changes before {format_time(found.recorded_since)} UTC may be missing.")
     if found.silent_replicas:
@@ -188,7 +192,8 @@ def _describe_suspect(suspect: Suspect, since: float) -> list[str]:
     if suspect.is_untested:
         lines.append("  Untested: no container has started with it and become ready.")
     elif suspect.is_cleared and not suspect.is_undone:
-        lines.append("  Cleared: a container has started with it and become ready.")
+        later = "" if suspect.is_current else ", or with a later change,"
+        lines.append(f"  Cleared: a container has started with it{later} and become ready.")
     if entry.changes_only_metadata:
         lines.append("  Only annotations or labels differ, so the cause may be a ConfigMap or a Secret,")
         lines.append("  which `kubectl rollout undo` does not restore.")

@@ -160,5 +160,5 @@ class Suspects(msgspec.Struct, kw_only=True):
 
     @property
     def is_ambiguous(self) -> bool:
-        """Whether a rollout and a configuration are both untested, so that either can be the cause."""
-        return {each.change.kind for each in self.suspects if each.is_untested} == {CONFIG, ROLLOUT}
+        """Whether several workloads or configurations are untested, so that any of them can be the cause."""
+        return len({s.change.workload or s.change.config for s in self.suspects if s.is_untested}) > 1

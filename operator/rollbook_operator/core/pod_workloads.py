@@ -78,11 +78,15 @@ def find_manager(metadata: _Object) -> Manager:
     ]
     annotations = metadata.get("annotations") or {}
     if release := annotations.get("meta.helm.sh/release-name"):
-        # If kubectl or Flux has made the latest change, `helm rollback` would undo an earlier one instead.
-        latest: _Object = max(writers, key=lambda each: each.get("time", ""), default={})
         namespace = annotations.get("meta.helm.sh/release-namespace") or metadata["namespace"]
-        is_by_helm = latest.get("manager", "").startswith("helm") and latest["manager"] != "helm-controller"
-        return Manager(f"Helm release {release}", f"{namespace}/{release}" if is_by_helm else "")
+        latest = max(writers, key=lambda each: each.get("time", ""))["manager"] if writers else "helm"
+        if latest == "helm-controller":
+            return Manager("Flux")
+        if latest.startswith("helm"):
+            return Manager(f"Helm release {release}", f"{namespace}/{release}")
+        # Someone has changed the workload outside of Helm. Only Helm 4 uses server-side apply, and conflicts.
+        has_conflict = any(each.get("operation") == "Apply" for each in writers)
+        return Manager("", f"{namespace}/{release}" if has_conflict else "")
     # A GitOps tool would revert an undo, and a tool that uses server-side apply would report a conflict.
     for each in writers:
         name = each.get("manager", "")

@@ -82,8 +82,9 @@ class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):
 class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A rollout, or the start of a failure.
 
-    ``working_revision`` is the last cleared revision before it. The first rollout that replaced that revision
-    created a pod at ``replaced_at``, and ``managed_by`` and ``helm_release`` say which tool started it.
+    ``working_revision`` is the last cleared revision before it, with which a container last started at
+    ``cleared_at``. ``managed_by`` and ``helm_release`` describe the first rollout that replaced that
+    revision.
     """
 
     at: float
@@ -96,7 +97,7 @@ class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True):
     images: tuple[str, ...]
     previous_images: tuple[str, ...]
     differences: tuple[str, ...] = ()
-    replaced_at: float = 0.0
+    cleared_at: float = 0.0
     managed_by: str = ""
     helm_release: str = ""
 

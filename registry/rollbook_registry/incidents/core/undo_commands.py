@@ -30,36 +30,37 @@ def make_undo_command(rollout: WorkloadEvent, pods: Sequence[FailingPod]) -> str
     namespace = rollout.namespace
     if not rollout.working_revision or kind not in _REVISION_NUMBERS:
         return ""
-    if rollout.helm_release:
-        command = _make_helm_command(rollout)
-    elif rollout.managed_by:
+    if rollout.helm_release and not rollout.cleared_at:
         return ""
-    else:
+    commands = [_make_helm_command(rollout)] if rollout.helm_release else []
+    if not rollout.managed_by:
+        # After a change with kubectl, Helm takes its own fields back, and the undo removes any added fields.
+        commands = [f"{each} --force-conflicts" for each in commands]
         resource, field = _REVISION_NUMBERS[kind]
         number = _kubectl(
             namespace, "get", f"{resource}/{name}-{rollout.working_revision}", f"-o=jsonpath={field}"
         )
-        command = f"{_kubectl(namespace, 'rollout', 'undo', rollout.workload)} --to-revision=$({number})"
+        commands.append(
+            f"{_kubectl(namespace, 'rollout', 'undo', rollout.workload)} --to-revision=$({number})"
+        )
     # A StatefulSet does not replace a pod that is not ready, even after an undo.
     stuck = [p.name for p in pods if (p.namespace, p.name.rpartition("-")[0]) == (namespace, name)]
-    if kind == "statefulset" and stuck:
-        command += f" && {_kubectl(namespace, 'delete', 'pod', *stuck)}"
-    return command
+    if commands and kind == "statefulset" and stuck:
+        commands.append(_kubectl(namespace, "delete", "pod", *stuck))
+    return " && ".join(commands)
 
 
 def _make_helm_command(rollout: WorkloadEvent) -> str:
-    # Helm stores each revision of a release in a Secret. The last one that was created before the first new
-    # pod is the bad upgrade, so the command selects the one before it.
+    # Helm stores each revision of a release in a Secret. Select the one with which a container last started,
+    # because a later upgrade may have broken a ConfigMap without replacing any pod.
     namespace, _, release = rollout.helm_release.partition("/")
-    time = dt.datetime.fromtimestamp(rollout.replaced_at, dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    time = dt.datetime.fromtimestamp(rollout.cleared_at, dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     numbers = _kubectl(
         namespace,
         *("get", "secret", "-l", f"owner=helm,name={release}", "--sort-by=.metadata.creationTimestamp"),
-        f'-o=jsonpath={{.items[?(@.metadata.creationTimestamp<"{time}")].metadata.labels.version}}',
+        f'-o=jsonpath={{.items[?(@.metadata.creationTimestamp<="{time}")].metadata.labels.version}}',
     )
-    return (
-        f"{shlex.join(['helm', 'rollback', release, '-n', namespace])} $({numbers} | awk '{{print $(NF-1)}}')"
-    )
+    return f"{shlex.join(['helm', 'rollback', release, '-n', namespace])} $({numbers} | awk '{{print $NF}}')"
 
 
 def _kubectl(namespace: str, *arguments: str) -> str:

@@ -7,6 +7,7 @@ workload provides the connection, because it remembers the services that its oth
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
@@ -54,10 +55,14 @@ _MAX_RECREATE_GAP: Final = 30.0
 
 @dataclasses.dataclass(slots=True)
 class _Revision:
-    """A revision of a workload, and when its first pod was created. ``sample`` is one of its pods."""
+    """A revision of a workload. ``sample`` is one of its pods.
+
+    Its first pod was created ``at`` a time when the workload's latest successful start was at ``cleared_at``.
+    """
 
     sample: PodDetails
     at: float
+    cleared_at: float = 0.0
 
 
 @dataclasses.dataclass(slots=True)
@@ -83,6 +88,10 @@ class _Workload:
     on_probation: dict[str, PodDetails] = dataclasses.field(default_factory=dict)
     never_ran: bool = False
     failure: FailingWorkload | None = None
+
+    def find_latest_start(self, before: float = math.inf) -> float:
+        starts = (*self.starts.values(), *map(_get_start, self.on_probation.values()))
+        return max((each for each in starts if each < before), default=0.0)
 
     def count_cleared_revisions(self) -> int:
         """Return the length of ``revisions`` up to the last one with which a container has become ready."""
@@ -228,6 +237,7 @@ class WorkloadTracker:
                 del revisions[hashes.index(new.sample.revision) :]
             elif cleared := workload.count_cleared_revisions():
                 event.working, event.successor = [*revisions, new][cleared - 1 : cleared + 1]
+                new.cleared_at = workload.find_latest_start(before=new.sample.created_at)
         revisions.append(new)
         del revisions[:-_MAX_REVISIONS]
 
@@ -281,7 +291,7 @@ class WorkloadTracker:
                 workload=name,
                 services=each.services,
                 is_failing=each.failure is not None,
-                cleared_at=max([0.0, *each.starts.values(), *map(_get_start, each.on_probation.values())]),
+                cleared_at=each.find_latest_start(),
                 untested=[r.sample.revision for r in each.revisions[each.count_cleared_revisions() :]],
                 never_ran=each.never_ran,
                 pods=[*each.pods, *each.failed_pods],
@@ -355,7 +365,7 @@ def _describe_event(event: _Event) -> WorkloadEvent:
         images=tuple(image for image in new.images if image not in old.images),
         previous_images=tuple(image for image in old.images if image not in new.images),
         differences=tuple(differences),
-        replaced_at=successor.at,
+        cleared_at=successor.cleared_at,
         managed_by=successor.sample.managed_by,
         helm_release=successor.sample.helm_release,
     )

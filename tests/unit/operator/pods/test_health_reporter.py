@@ -45,9 +45,10 @@ def make_metadata(*writers, annotations=None):
         ),
         (
             make_metadata(("helm", "Apply"), ("kubectl-set", "Update"), annotations=HELM),
-            ("Helm release shop", ""),
+            ("", "apps/shop"),
         ),
-        (make_metadata(("helm-controller", "Update"), annotations=HELM), ("Helm release shop", "")),
+        (make_metadata(("helm", "Update"), ("kubectl-set", "Update"), annotations=HELM), ("", "")),
+        (make_metadata(("helm-controller", "Update"), annotations=HELM), ("Flux", "")),
         (make_metadata(("argocd-controller", "Update")), ("argocd-controller", "")),
         (make_metadata(("kustomize-controller", "Apply")), ("kustomize-controller", "")),
         ({"ownerReferences": [{"kind": "Revision", "name": "v1", "controller": True}]}, ("Revision v1", "")),

@@ -89,7 +89,7 @@ async def _fetch_leads(api: ApiClient, failure: Failure) -> str:
     for root in found.failed_dependencies[:1]:
         return f"{text}; it depends on {root.key}, which began to fail first"
     if found.is_ambiguous:
-        text += "; a rollout and a configuration are both untested"
+        text += "; several changes are untested"
     for suspect in found.suspects[:1]:
         change = suspect.change
         name = f"a rollout of {change.workload}" if change.workload else f"a change to {change.name}"
