@@ -159,12 +159,17 @@ async def test_only_dubbo_publishes_metadata_and_nothing_else(scene, is_dubbo):
         ("shop.Greeter:::provider:greeter", "dubbo"),
         ("shop.Greeter:1.0:blue:consumer:web", "dubbo"),
         ("greeter", "0123456789abcdef" * 2),
+        # dubbo-go uses a decimal revision, and can omit the application from a definition.
+        ("greeter", "5417296301"),
+        ("greeter:5417296301", "DEFAULT_GROUP"),
+        ("shop.Greeter:::provider", "dubbo"),
     ):
         assert await can_publish(data_id, group) is is_dubbo
         assert not await can_publish(data_id, group, "bank")
     for data_id in ("dubbo.properties", "shop.Greeter:provider:a.configurators", "greeter.tag-router"):
         assert not await can_publish(data_id, "dubbo")
-    assert not await can_publish("app.yaml", "DEFAULT_GROUP")
+    for data_id, group in (("app.yaml", "DEFAULT_GROUP"), ("app.yaml", "20270104"), ("app", "2027")):
+        assert not await can_publish(data_id, group)
 
 
 async def test_the_pods_role_withdraws_access_to_dubbo_metadata(scene):

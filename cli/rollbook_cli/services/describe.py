@@ -147,7 +147,8 @@ def _format_private_instances(report: PrivateInstanceReport) -> str:
         health = "healthy" if each.instance.healthy else "unhealthy"
         state = health if each.instance.enabled else "offline"
         machine = ", ".join(each.private_to) or "an unidentified machine"
-        lines.append(f"{each.instance.key}: {state}, private to {machine}")
+        source = each.source and f", connected from {each.source}"
+        lines.append(f"{each.instance.key}: {state}, private to {machine}{source}")
     if report.total > len(report.instances):
         lines.append(f"... and {report.total - len(report.instances)} more")
     if report.may_lack_network:

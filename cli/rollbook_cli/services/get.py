@@ -43,6 +43,7 @@ from rollbook_cli.services.fetching import (
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.tables_and_states import format_instances, format_service_state, make_instance_rows
 from rollbook_cli.subcommand_base import api_command, is_option_given
+from rollbook_common.api.private_instances import PRIVATE_INSTANCES_NOTE
 from rollbook_common.program.tables import format_table, make_visible, measure_text, shows_headers, use_colors
 
 if TYPE_CHECKING:
@@ -77,6 +78,8 @@ class Listing(NamedTuple):
 
     def print(self, output: str) -> None:
         print_result(output, self.result, self.format, names=lambda: self.names)
+        if any("PRIVATE" in row for row in self.rows.values()):
+            click.echo(PRIVATE_INSTANCES_NOTE, err=True)
         for row in self.rows.values() if output == NAME else ():
             if row.get("STATE") == "down":
                 click.echo(f"Warning: service {row['SERVICE']} is down", err=True)
@@ -224,9 +227,12 @@ def tabulate_services(
     rows: dict[object, dict[str, str]] = {}
     places = _make_place_cells(services, output, shows_namespace=all_namespaces)
     shows_state = shows_state or bool(outages) or any(each.offline for each in services)
+    has_private = any(each.private for each in services)
     for each, place in zip(services, places, strict=True):
         key = get_service_key(each)
         rows[key] = place | {"HEALTHY": str(each.healthy), "INSTANCES": str(each.instances)}
+        if has_private:
+            rows[key]["PRIVATE"] = str(each.private)
         if shows_state:
             state = format_service_state(each.healthy, each.instances, each.offline)
             rows[key]["STATE"] = "down" if key in outages else state

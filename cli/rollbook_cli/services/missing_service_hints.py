@@ -15,11 +15,13 @@ from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import format_namespace
 from rollbook_cli.services.fetching import (
     fetch_outages,
+    fetch_private_instances,
     fetch_service_pages,
     get_service_key,
     is_known_service,
 )
 from rollbook_cli.services.tables_and_states import describe_outage
+from rollbook_common.api.private_instances import PRIVATE_INSTANCES_NOTE
 
 if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
@@ -57,7 +59,11 @@ async def _find_hints(api: ApiClient, *services: str) -> list[str]:
             for name in services:
                 if outage := outages.get((namespace, group, name)):
                     hints.append(f"Service {name} has been {describe_outage(outage)}")
-                elif not await is_known_service(api, name):
+                elif await is_known_service(api, name):
+                    continue
+                elif (await fetch_private_instances(api, name)).total:
+                    hints.append(f"Service {name} has only private instances. {PRIVATE_INSTANCES_NOTE[:-1]}")
+                else:
                     unknown.append(name)
             namespaces = [namespace] if unknown else []
             for each in namespaces:

@@ -31,6 +31,7 @@ from rollbook_cli.services.metadata_and_check_options import (
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.unknown_strategy_warning import describe_unknown_strategy
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, is_option_given
+from rollbook_common.api.split_callers import BALANCING_SCOPE
 from rollbook_common.program.tables import format_table
 from rollbook_common.settings.declarations import option_type
 
@@ -171,6 +172,8 @@ async def set_settings(
         await update_settings(api, service, apply_options)
     if warning := describe_unknown_strategy(strategy):
         click.echo(f"Warning: {warning}", err=True)
+    if (strategy, prefer_zone, slow_start) != (None, None, None):
+        click.echo(f"Note: {BALANCING_SCOPE}", err=True)
     click.echo(f"Settings updated for service {service}")
     await print_hints(api, service)
 

@@ -34,6 +34,7 @@ from rollbook_cli.services.settings import fetch_settings
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.split_callers import (
     IGNORES_WEIGHTS,
+    MAY_IGNORE_WEIGHTS,
     NO_SUPPORT,
     UNKNOWN_SUPPORT,
     ZERO_ONLY,
@@ -62,6 +63,7 @@ _SUPPORT_TEXTS: Final = {
     UNKNOWN_SUPPORT: "has not announced support for splits, so it may be too old to follow them.",
     IGNORES_WEIGHTS: "is a Spring application, which ignores weights by default. Annotate its pod with "
     "`rollbook.io/nacos-client: spring`, or recreate the pod if it has an older sidecar.",
+    MAY_IGNORE_WEIGHTS: "uses the Go SDK, and may ignore weights, as the resolvers of go-zero and Kratos do.",
 }
 
 
@@ -82,7 +84,8 @@ async def warn_of_split_callers(
             text = _SUPPORT_TEXTS.get(caller.support, "does not fully support splits.")
             shares = estimate_shares(subsets, caller.support)
             if sent := ", ".join(f"{share * 100:.3g}% to {subset}" for subset, share in shares.items()):
-                text += f" Expect it to send {sent}."
+                verb = "If so, expect" if caller.support == MAY_IGNORE_WEIGHTS else "Expect"
+                text += f" {verb} it to send {sent}."
             click.echo(make_visible(f"  {name} {text}"), err=True)
         if unlisted := found.total - len(found.callers):
             click.echo(f"  and {unlisted:,} more", err=True)

@@ -119,6 +119,13 @@ class InterruptedStart(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
+class UnlistedSource(msgspec.Struct, frozen=True, kw_only=True):
+    """A shared instance that was registered from a `source` outside the namespace's shared networks."""
+
+    instance: EntryRef
+    source: str
+
+
 class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
     """The Nacos clients that cannot connect, or whose setup can fail calls during a rolling update.
 
@@ -132,6 +139,10 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
         other_servers: The annotated pods that currently connect to another Nacos server.
         interrupted_starts: The annotated pods whose running applications could not reach the registry
             before they registered, and may therefore lack their configurations.
+        unlisted_sources: Instances that are shared although they may run on laptops, up to 1,000 for each
+            replica.
+        zoned_services: One instance of each service that has none in the instance cluster `DEFAULT` because
+            of zones, and has a Go subscriber that filters by instance cluster itself.
         connected_pods: The UIDs of the pods that have connected. Only replicas exchange this field.
         connected_since: The Unix time since which all connections have been recorded, if that is known.
         missing_replicas: The replicas that did not respond or are too old to report their clients.
@@ -142,6 +153,8 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
     connection_problems: list[ConnectionProblem] = []
     other_servers: list[OtherServers] = []
     interrupted_starts: list[InterruptedStart] = []
+    unlisted_sources: list[UnlistedSource] = []
+    zoned_services: list[EntryRef] = []
     connected_pods: list[str] = []
     connected_since: float | None = None
     missing_replicas: list[int] = []

@@ -13,13 +13,18 @@ MISSING_NETWORK_ADVICE: Final = gettext_noop(
     "This service has callers, but only private instances. If other machines should call them, a network may "
     "be missing from --shared-networks (registry.sharedNetworks in the chart)."
 )
+PRIVATE_INSTANCES_NOTE: Final = gettext_noop(
+    "Private instances receive calls only from their own machines. If they should be shared, add their "
+    "network to --shared-networks (registry.sharedNetworks in the chart)."
+)
 
 
 class PrivateListing(msgspec.Struct, frozen=True, kw_only=True):
-    """An instance that is sent only to the Nacos clients at one of the addresses in `private_to`."""
+    """An instance for the Nacos clients that connect from `source` and have an address in `private_to`."""
 
     instance: Instance
     private_to: tuple[str, ...]
+    source: str = ""
 
 
 class PrivateInstanceReport(msgspec.Struct, frozen=True, kw_only=True):

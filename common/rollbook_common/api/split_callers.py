@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook.model.identifiers import ServiceKey
+from rollbook.phrases import gettext_noop
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -16,8 +17,15 @@ if TYPE_CHECKING:
 FULL_SUPPORT: Final = "full"
 ZERO_ONLY: Final = "zero_only"
 IGNORES_WEIGHTS: Final = "ignores_weights"
+MAY_IGNORE_WEIGHTS: Final = "may_ignore_weights"
 NO_SUPPORT: Final = "none"
 UNKNOWN_SUPPORT: Final = "unknown"
+
+BALANCING_SCOPE: Final = gettext_noop(
+    "The strategy, zone preference, and slow start apply to the sidecar and the Python SDK. They do not "
+    "affect Nacos clients, such as Spring Cloud and Dubbo applications, or callers that use DNS or "
+    "Kubernetes Services. gRPC clients with xDS follow only the zone preference."
+)
 
 
 class SplitCaller(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,7 +34,8 @@ class SplitCaller(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         name: The name of the client's pod, service account, user, or program. It can be empty.
         support: ``none`` if the client ignores splits, ``zero_only`` if it can only exclude subsets at 0%,
-            ``ignores_weights`` if it is a Spring application whose default load balancer does the same, or
+            ``ignores_weights`` if it is a Spring application whose default load balancer does the same,
+            ``may_ignore_weights`` if it uses the Go SDK, whose frameworks differ, or
             ``unknown`` if it has not announced whether it follows splits.
     """
 
@@ -83,7 +92,7 @@ def estimate_shares(subsets: Sequence[SubsetShare], support: str) -> dict[str, f
 
     The result is empty if no instance is eligible.
     """
-    if support in {ZERO_ONLY, IGNORES_WEIGHTS}:
+    if support in {ZERO_ONLY, IGNORES_WEIGHTS, MAY_IGNORE_WEIGHTS}:
         sizes = [float(len(subset.instances)) if subset.share else 0.0 for subset in subsets]
     else:
         sizes = [sum(instance.weight for instance in subset.instances) for subset in subsets]

@@ -21,6 +21,9 @@ The value is the reason for the exclusion. Registries from the first release do 
 the entry as disabled. Annotations cannot set the key, because it contains a slash.
 """
 
+FROM_ZONE_KEY: Final = "rollbook.io/cluster-from-zone"
+"""Metadata key that marks a pod whose instance cluster is its node's zone, because it has not chosen one."""
+
 
 def pod_addresses(status: Mapping[str, Any]) -> tuple[str, ...]:
     """Return all IP addresses of a pod, starting with the primary address."""

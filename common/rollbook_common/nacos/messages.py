@@ -27,6 +27,7 @@ BATCH_REGISTER: Final = "batchRegisterInstance"
 BRIDGE_USER_AGENT: Final = "Rollbook-Bridge"
 GO_USER_AGENT: Final = "Nacos-Go-Client"
 JAVA_USER_AGENT: Final = "Nacos-Java-Client"
+PYTHON_USER_AGENT: Final = "Nacos-Python-Client"
 
 UNSET_CONFIG_TYPES: Final = frozenset({"", "text", "unset"})
 """The types that Nacos reports for a configuration that was published without one."""

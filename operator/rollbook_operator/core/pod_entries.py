@@ -16,6 +16,7 @@ from rollbook_common.kubernetes.extra_services import (
     decode_extra_services,
     parse_extra_services,
 )
+from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
 
@@ -146,6 +147,9 @@ def create_entries(
         InvalidAnnotationsError: The annotations are valid individually, but not in combination.
     """
     result = []
+    metadata = dict(config.metadata)
+    if not config.cluster and cluster != identifiers.DEFAULT_CLUSTER:
+        metadata[FROM_ZONE_KEY] = "true"
     for port in config.ports:
         instance_id = config.instance_id.format(
             service=config.service,
@@ -163,7 +167,7 @@ def create_entries(
             group=config.group,
             cluster=config.cluster or cluster,
             weight=config.weight,
-            metadata={**config.metadata, **({PORT_NAME_KEY: port.name} if port.name else {})},
+            metadata={**metadata, **({PORT_NAME_KEY: port.name} if port.name else {})},
             instance_id=instance_id[: identifiers.MAX_ID_LENGTH],  # only a label, so truncating is safe
             owner=owner,
             kubernetes=f"{kubernetes_namespace}/{node}",

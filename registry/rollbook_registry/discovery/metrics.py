@@ -126,6 +126,17 @@ def add_catalog_metrics(
             lambda: _count_instances(services),
         )
     )
+    metrics.register(
+        ScrapedGauge(
+            "rollbook_private_instances",
+            "Number of instances that are private because they are outside --shared-networks, by namespace",
+            ("namespace",),
+            lambda: {
+                (name,): counts.private if (counts := services.namespace_counts.get(name)) else 0
+                for name in catalog.shared_networks.by_namespace
+            },
+        )
+    )
     for name, help_text, read_value in (
         (
             "rollbook_metadata_bytes",

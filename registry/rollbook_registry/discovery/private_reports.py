@@ -20,7 +20,12 @@ def describe_private_instances(registry: Registry, key: ServiceKey) -> PrivateIn
         return PrivateInstanceReport()
     listed = sorted(islice(service.private, MAX_LISTED), key=lambda each: each.instance.key)
     return PrivateInstanceReport(
-        instances=[PrivateListing(instance=each.instance, private_to=each.machine) for each in listed],
+        instances=[
+            PrivateListing(
+                instance=each.instance, private_to=each.machine.addresses, source=each.machine.source
+            )
+            for each in listed
+        ],
         total=service.private.count,
         may_lack_network=registry.outages.may_lack_network(key),
     )

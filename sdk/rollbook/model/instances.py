@@ -210,6 +210,8 @@ class ServiceCount(msgspec.Struct, kw_only=True, omit_defaults=True):
     healthy: int
     offline: int = 0
     """The number of disabled instances, whether or not they are healthy."""
+    private: int = 0
+    """The number of private instances, which the other counts exclude."""
 
     @classmethod
     def from_instances(cls, key: ServiceKey, instances: Collection[Instance]) -> ServiceCount:

@@ -264,6 +264,7 @@ BUILDS = {
             options=lambda home: {"modules": str(home / "node_modules")},
         ),
         _go("go"),
+        _go("go-new", "go", "new-sdk"),
         _go("go-old", "go", "old-sdk"),
         _java("java", "2.5.1"),
         _java("java1", "1.4.8"),

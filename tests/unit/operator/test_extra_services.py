@@ -78,7 +78,7 @@ def test_each_service_has_its_own_port_and_inherits_the_other_settings():
             "metadata.rollbook.io/path": "Greeter",
         },
     )
-    desired = compute_desired_state(pod, "zone-a")
+    desired = compute_desired_state(pod, "")
     assert not desired.problems
     main_metadata = desired.entries[0].metadata
     assert len(main_metadata) == 2
@@ -88,7 +88,7 @@ def test_each_service_has_its_own_port_and_inherits_the_other_settings():
         ("shop", "admin", 9090): {"path": "Greeter"},
         ("rpc", "providers:shop.Farewell::", 20880): {"path": "Farewell"},
     }
-    assert {(e.weight, e.cluster, e.ready) for e in desired.entries} == {(3, "zone-a", True)}
+    assert {(e.weight, e.cluster, e.ready) for e in desired.entries} == {(3, "DEFAULT", True)}
     own = sidecar_of(admit(pod)).make_entries(ip="10.1.0.1", host="a")
     assert {(e.service_key, e.port): e.metadata for e in own} == {
         (e.service_key, e.port): e.metadata for e in desired.entries

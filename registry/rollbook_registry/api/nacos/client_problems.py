@@ -7,16 +7,21 @@ recognized only if it uses gRPC and registers itself.
 
 from __future__ import annotations
 
+import re
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from rollbook.model.identifiers import NO_PORT, LeaseId, ServiceKey, unmap_ipv4
+from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT, LeaseId, ServiceKey, unmap_ipv4
 from rollbook_common.api.bridge_report import ORIGIN_KEY
-from rollbook_common.api.nacos_clients import ForeignAddress, NacosClientReport
+from rollbook_common.api.nacos_clients import ForeignAddress, NacosClientReport, UnlistedSource
 from rollbook_common.kubernetes.pod_report_format import SHORT_CACHE_KEY
+from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
 from rollbook_common.nacos.split_weights import is_spring_instance
+from rollbook_registry.naming.model.overrides import instance_ref
+from rollbook_registry.naming.model.registrants import get_registrant_address
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from rollbook.model import Entry, EntryRef
     from rollbook_registry.api.nacos.context import ConnectedClient
@@ -24,6 +29,9 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.catalog import Catalog
 
 MAX_REPORTED_CLIENTS: Final = 1000
+
+_FILTERING_GO_CLIENT: Final = re.compile(r"Nacos-Go-Client:v(2\.3\.([3-9]|\d\d)|2\.([4-9]|\d\d)|[3-9])")
+"""The versions of the Go SDK that subscribe to all instance clusters, and then filter the list themselves."""
 
 
 def find_client_problems(
@@ -33,7 +41,10 @@ def find_client_problems(
     sources = list(pods.http_leases.items())
     callers: dict[ServiceKey, EntryRef] = {}
     connected = set(relayed_pods.connected)
+    filtered: set[ServiceKey] = set()
     for client in clients:
+        if _FILTERING_GO_CLIENT.match(client.version):
+            filtered.update(each.service for each in client.iter_subscriptions())
         if pod := pods.find_pod_at(unmap_ipv4(client.ip)):
             connected.add(pod.uid)  # an application can also bypass the relay
         if client.lease_id is not None:
@@ -49,9 +60,38 @@ def find_client_problems(
         spring_callers=list(callers.values())[:MAX_REPORTED_CLIENTS],
         connection_problems=relayed_pods.list_denials(),
         interrupted_starts=relayed_pods.list_interrupted_starts()[:MAX_REPORTED_CLIENTS],
+        unlisted_sources=list(islice(_find_unlisted_sources(catalog), MAX_REPORTED_CLIENTS)),
+        zoned_services=list(islice(_find_zoned_services(catalog, filtered), MAX_REPORTED_CLIENTS)),
         connected_pods=list(connected),
         connected_since=relayed_pods.recorded_since,
     )
+
+
+def _find_unlisted_sources(catalog: Catalog) -> Iterator[UnlistedSource]:
+    networks = catalog.shared_networks
+    for lease in catalog.leases.by_id.values() if networks.by_namespace else ():
+        for ref, each in lease.entries.items() if lease.kind.is_nacos_or_http else ():
+            source = get_registrant_address(each.registrant)
+            if (
+                source in {"", ref.ip}
+                or each.private_to is not None
+                or ref.ip in catalog.groups.nacos_pods.by_address
+            ):
+                continue
+            # The native API's instances are shared at any address, so only a listed address can be a mistake.
+            is_listed = networks.applies_to(each.entry, each.registrant) and not networks.is_outside(
+                ref.namespace, ref.ip
+            )
+            if is_listed and networks.is_outside(ref.namespace, source):
+                yield UnlistedSource(instance=ref, source=source)
+
+
+def _find_zoned_services(catalog: Catalog, keys: Iterable[ServiceKey]) -> Iterator[EntryRef]:
+    for service in filter(None, map(catalog.get_service, keys)):
+        instances = service.instances.values()
+        zoned = next((each for each in instances if FROM_ZONE_KEY in each.metadata), None)
+        if zoned is not None and all(each.cluster != DEFAULT_CLUSTER for each in instances):
+            yield instance_ref(service.key, zoned)
 
 
 def _iterate_entries(catalog: Catalog, lease_id: LeaseId) -> Iterable[Entry]:
@@ -76,7 +116,10 @@ def _find_caching_caller(catalog: Catalog, client: ConnectedClient, lease_id: Le
     entry = next(iter(_iterate_entries(catalog, lease_id)), None)
     if entry is None or ORIGIN_KEY in entry.metadata:
         return None
-    if not is_spring_instance(entry.metadata):
+    # A laptop's application takes no part in rolling updates.
+    if not is_spring_instance(entry.metadata) or catalog.services.find_private(
+        entry.service_key, entry.ref.key
+    ):
         return None
     pod = catalog.groups.nacos_pods.find_pod_at(entry.ip)
     if pod is not None and SHORT_CACHE_KEY in pod.report.entry.metadata:

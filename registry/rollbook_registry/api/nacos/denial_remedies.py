@@ -63,7 +63,7 @@ def _make_role_command(problem: MissingGrant, key: tuple[str, str, str], identit
     namespace, group, name = key
     if problem.access == READ:
         pattern = f"{namespace}/*/*"  # Applications typically read from several groups.
-    elif is_dubbo_revision(group):
+    elif is_dubbo_revision(group, name):
         pattern = f"{namespace}/*/{name}"  # The group changes whenever the application's metadata does.
     else:
         pattern = f"{namespace}/{group}/*"

@@ -5,7 +5,8 @@ reaches its protection threshold, every instance is reported as healthy.
 
 Some callers, such as Dubbo and Higress, use every instance in a list regardless of its health. An instance
 that a pod or a sidecar reports as unhealthy is therefore omitted, as long as a healthy instance remains. The
-list is never emptied in this way, because the Go and Python clients ignore an empty list.
+list is never emptied in this way, because some clients ignore an empty list. For the same
+reason, they receive a placeholder if all instances are offline.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ import xxhash
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT
 from rollbook.model.protect_threshold import reaches_threshold
+from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
+from rollbook_common.nacos.messages import GO_USER_AGENT, PYTHON_USER_AGENT
 from rollbook_common.nacos.split_weights import SplitWeights, pad_dubbo_timestamp
 from rollbook_common.nacos_client.copy_marks import is_native
 from rollbook_common.program.pausable_computations import finish_steps, split_into_steps
@@ -48,6 +51,9 @@ if TYPE_CHECKING:
 
 CACHE_MILLIS: Final = 10_000
 """How often Nacos 1.x clients poll for an instance list, in milliseconds."""
+
+IGNORING_EMPTY_LISTS: Final = (GO_USER_AGENT, PYTHON_USER_AGENT, "Nacos-Java-Client:v1.0.0")
+"""The user agents of the clients that keep their old list. The Node.js client sends the last one."""
 
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -107,13 +113,38 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     # Bridges receive every instance, because a bridge would treat an omitted copy as lost.
     is_for_bridge: bool = False
     is_for_spring: bool = False  # see `spring_splits`
+    ignores_empty: bool = False
 
     def select_instances(self, instances: Iterable[Instance]) -> list[Instance]:
         clusters, healthy_only = service_names.parse_cluster_filter(self.clusters), self.healthy_only
+        if DEFAULT_CLUSTER in clusters:
+            # Kitex and Kratos always ask for DEFAULT, so include the pods that have chosen no other cluster.
+            instances = (
+                msgspec.structs.replace(i, cluster=DEFAULT_CLUSTER)
+                if FROM_ZONE_KEY in i.metadata and i.cluster not in clusters
+                else i
+                for i in instances
+            )
         return [
             i
             for i in instances
             if i.enabled and (not clusters or i.cluster in clusters) and (i.healthy or not healthy_only)
+        ]
+
+    def make_placeholders(self, instances: Iterable[Instance]) -> list[Instance]:
+        """Return a list that makes a client forget the offline instances, with an entry for each cluster.
+
+        The instances themselves cannot be listed as disabled, because Higress, Kratos, and go-zero call every
+        entry. A placeholder has an address that refuses connections instead. It keeps the metadata, without
+        which Kratos would discard it and keep its old list.
+        """
+        offline = {i.cluster: i for i in instances if not i.enabled}.values()
+        selected = self.select_instances(
+            msgspec.structs.replace(i, enabled=True, healthy=True) for i in offline
+        )
+        return [
+            msgspec.structs.replace(i, ip="127.0.0.1", port=1, enabled=False, healthy=False, weight=0.0)
+            for i in selected
         ]
 
 
@@ -167,6 +198,8 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     def build_service_info(self, key: ServiceKey, query: ServiceInfoQuery) -> ServiceInfo:
         """Build the instance list of a service. An unknown service has an empty list."""
         shown, protected = self.select_shown(key, query)
+        if query.ignores_empty and not shown and (service := self._registry.catalog.get_service(key)):
+            shown = query.make_placeholders(service.instances.values())
         return self._wrap_hosts(
             key, query, self._build_hosts(key, shown, protected=protected), protected=protected
         )
@@ -192,6 +225,8 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
             yield from (b"" for _ in self._omit_unready(key, shown))
         if settings.balancing.split:
             yield from (b"" for _ in _apply_split(shown, instances, query, settings, protected=protected))
+        if query.ignores_empty and not shown:
+            shown = query.make_placeholders(instances)
         info = msgspec.structs.replace(info, reach_protection_threshold=protected)
         yield from insert_instances(
             info, b"hosts", shown, lambda part: self._build_hosts(key, part, protected=protected)

@@ -18,7 +18,8 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
-from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS
+from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, MAY_IGNORE_WEIGHTS
+from rollbook_common.nacos.messages import GO_USER_AGENT
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_registry.api.http.services.list_cache import LARGE_LIST_INSTANCES
 from rollbook_registry.api.nacos import service_names
@@ -29,6 +30,7 @@ from rollbook_registry.discovery.subscriptions.subscriber_reports import (
     ClientSubscription,
     SubscriberProgress,
 )
+from rollbook_registry.naming.model.shared_networks import Machine
 from rollbook_registry.naming.reports.client_health import ClientOrigin
 from rollbook_registry.naming.reports.client_services import ClientServices
 
@@ -41,7 +43,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.revocation import Revocations
     from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions
     from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.naming.model.shared_networks import Machine
 
 MIN_GZIP_BYTES: Final = 1024
 
@@ -51,13 +52,14 @@ MAX_ACK_BYTES: Final = 1024
 MAX_CLIENT_NAME_LENGTH: Final = 256
 
 _SPRING_FEED: Final = "#spring"
-"""Suffix for the cluster filter that identifies a feed, so that Spring callers receive separate packets."""
+_NONEMPTY_FEED: Final = "#nonempty"
+"""Suffixes for the cluster filter that identifies a feed, so that these callers receive separate packets."""
 
 _MACHINE_SEPARATOR: Final = "#@"
-"""Separates a feed's cluster filter from each address of the caller's machine.
+"""Separates a feed's cluster filter from the source and the addresses of the caller's machine.
 
 A caller outside the shared networks can receive private instances, so its machine needs a separate feed, such
-as ``DEFAULT#@192.168.1.5``.
+as ``DEFAULT#@10.8.0.2#@192.168.1.5``.
 """
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -96,6 +98,22 @@ class _AckPacket(msgspec.Struct, rename="camel"):
 _decode_ack_packet: Final = msgspec.json.Decoder(_AckPacket).decode
 
 
+def _format_feed(query: ServiceInfoQuery, machine: Machine | None) -> str:
+    feed = query.clusters + _SPRING_FEED * query.is_for_spring + _NONEMPTY_FEED * query.ignores_empty
+    return _MACHINE_SEPARATOR.join((feed, machine.source, *machine.addresses)) if machine else feed
+
+
+def _parse_feed(feed: str) -> tuple[ServiceInfoQuery, Machine | None]:
+    feed, *addresses = feed.split(_MACHINE_SEPARATOR)
+    query = ServiceInfoQuery(
+        NacosTransport.UDP,
+        feed.partition("#")[0],
+        is_for_spring=_SPRING_FEED in feed,
+        ignores_empty=_NONEMPTY_FEED in feed,
+    )
+    return query, Machine(addresses[0], tuple(addresses[1:])) if addresses else None
+
+
 class NacosUdpCodec:
     def __init__(self, context: NacosContext) -> None:
         self._service_info_cache = context.service_info_cache
@@ -113,10 +131,8 @@ class NacosUdpCodec:
         return None if data is None else digest_encoded_list(data)
 
     def _encode_list(self, service: ServiceKey, feed: str) -> bytes | None:
-        feed, *machine = feed.split(_MACHINE_SEPARATOR)
-        lists, clusters = self._service_info_cache, feed.removesuffix(_SPRING_FEED)
-        query = ServiceInfoQuery(NacosTransport.UDP, clusters, is_for_spring=clusters != feed)
-        data = lists.encode_private_list(service, query, tuple(machine)) if machine else None
+        lists, (query, machine) = self._service_info_cache, _parse_feed(feed)
+        data = lists.encode_private_list(service, query, machine) if machine else None
         is_large = data is None and lists.is_large_list(service)
         if is_large and len(lists.select_shown(service, query)[0]) > LARGE_LIST_INSTANCES:
             return None
@@ -143,6 +159,7 @@ class NacosUdpSubscribers:
     ) -> None:
         self._subscriptions = subscriptions
         self._metrics = context.metrics
+        self._lists = context.service_info_cache
         self._access = context.service_access
         self._revocations = revocations
         self._catalog = context.registry.catalog
@@ -158,7 +175,7 @@ class NacosUdpSubscribers:
         app: str,
         *,
         identity: ClientIdentity,
-        machine: Machine = (),
+        machine: Machine | None = None,
     ) -> None:
         if not supports_udp_push(user_agent):
             return
@@ -166,9 +183,7 @@ class NacosUdpSubscribers:
             app = identity.name
         details = (user_agent[:MAX_CLIENT_NAME_LENGTH], app[:MAX_CLIENT_NAME_LENGTH])
         can_read = self._make_filter(identity)
-        feed = query.clusters + _SPRING_FEED if query.is_for_spring else query.clusters
-        if machine:
-            feed = _MACHINE_SEPARATOR.join((feed, *machine))
+        feed = _format_feed(query, machine)
         try:
             service_names.check_cluster_filter(query.clusters)
             self._subscriptions.add_udp_subscription(
@@ -207,10 +222,16 @@ class NacosUdpSubscribers:
                 has_current_list=waiting_for is None,
                 waiting_for=waiting_for or 0.0,
             )
-            key, feed = subscription.feed.service, subscription.feed.clusters
-            ignores_weights = _SPRING_FEED not in feed and self._is_spring_caller(subscription.address, key)
-            support = IGNORES_WEIGHTS if ignores_weights else FULL_SUPPORT
-            yield ClientSubscription(service=key, progress=progress, split_support=support)
+            key, (query, machine) = subscription.feed.service, _parse_feed(subscription.feed.clusters)
+            support = FULL_SUPPORT
+            if user_agent.startswith(GO_USER_AGENT):
+                support = MAY_IGNORE_WEIGHTS
+            elif not query.is_for_spring and self._is_spring_caller(subscription.address, key):
+                support = IGNORES_WEIGHTS
+            is_private = bool(machine and self._lists.list_private_hosts(key, query, machine))
+            yield ClientSubscription(
+                service=key, progress=progress, split_support=support, is_private=is_private
+            )
 
     def _is_spring_caller(self, ip: str, key: ServiceKey) -> bool:
         """Return whether a Spring application has registered a service other than ``key`` at this address."""
@@ -222,5 +243,5 @@ class NacosUdpSubscribers:
         for s in self._subscriptions:
             user_agent, app = s.client_details if isinstance(s.client_details, tuple) else ("", "")
             client_id = f"{format_url_host(s.address)}:{s.port}#true"
-            clusters = s.feed.clusters.partition(_MACHINE_SEPARATOR)[0].removesuffix(_SPRING_FEED)
+            clusters = _parse_feed(s.feed.clusters)[0].clusters
             yield NacosSubscription(s.feed.service, clusters, client_id, s.address, s.port, user_agent, app)

@@ -34,20 +34,30 @@ if TYPE_CHECKING:
 
 __all__ = ["PROPOSE", "READ", "WRITE", "ConfigAccess"]
 
-_DUBBO_GROUP: Final = re.compile(r"mapping|[0-9a-f]{32}")
-"""Matches the groups that Dubbo generates: ``mapping`` for service names, or a metadata revision hash."""
+_DUBBO_REVISION: Final = re.compile(r"[0-9a-f]{32}")
+"""Matches the hash of an application's metadata, which Dubbo uses as a group."""
 
-_DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(provider|consumer):[^:]+")
-"""Matches the data ID of an interface definition. Routing rules in the same group have at most two colons."""
+_DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(provider|consumer)(:[^:]+)?|[^:]+:[0-9]{6,15}")
+"""Matches the data ID of an interface definition, or the ``APPLICATION:REVISION`` that dubbo-go publishes.
+
+Routing rules in the same group have at most two colons, and end with the kind of the rule.
+"""
+
+_DUBBO_GO_REVISION: Final = re.compile(r"[0-9]{6,15}")
+"""Matches a revision of dubbo-go, which is a sum of checksums. It is also used as a group."""
+_FILE_NAME: Final = re.compile(r".*\.(ya?ml|properties|json|xml|toml|txt|conf)", re.IGNORECASE | re.DOTALL)
 
 
-def is_dubbo_revision(group: str) -> bool:
-    return group != "mapping" and _DUBBO_GROUP.fullmatch(group) is not None
+def is_dubbo_revision(group: str, data_id: str) -> bool:
+    # People use numbers as groups too, but their data IDs tend to be file names rather than applications.
+    is_from_go = _DUBBO_GO_REVISION.fullmatch(group) and not _FILE_NAME.fullmatch(data_id)
+    return bool(is_from_go or _DUBBO_REVISION.fullmatch(group))
 
 
 def is_dubbo_metadata(key: ConfigKey) -> bool:
     """Return whether a configuration has one of the names that Dubbo generates."""
-    return bool(_DUBBO_GROUP.fullmatch(key.group) or _DUBBO_DEFINITION.fullmatch(key.data_id))
+    is_definition = _DUBBO_DEFINITION.fullmatch(key.data_id) is not None
+    return is_definition or key.group == "mapping" or is_dubbo_revision(key.group, key.data_id)
 
 
 class ConfigAccess(RoleBasedAccess[ConfigKey]):

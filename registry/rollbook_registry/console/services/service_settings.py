@@ -22,6 +22,7 @@ from rollbook.model.records import (
 )
 from rollbook.model.traffic_split import Subset, check_split
 from rollbook.phrases import Phrase
+from rollbook_common.api.split_callers import BALANCING_SCOPE
 from rollbook_registry.console.framework.action_form import Action, compute_version
 from rollbook_registry.console.framework.allowed_actions import Abilities
 from rollbook_registry.console.framework.api_calls import make_service_call
@@ -202,9 +203,9 @@ class SettingsActions:
         return Action(
             title=gettext("Settings for %(service)s", service=service.name),
             effect=gettext(
-                "These settings take effect immediately for all clients of this service, unless a "
-                "client overrides them. A service that has settings is kept even when it has no "
-                "instances."
+                "These settings take effect immediately, unless a client overrides them. A service that has "
+                "settings is kept even when it has no instances. %(scope)s",
+                scope=gettext(BALANCING_SCOPE),
             ),
             button=gettext("Save settings"),
             fields=self._make_fields(settings),

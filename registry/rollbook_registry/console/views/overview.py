@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook_common.api.private_instances import PRIVATE_INSTANCES_NOTE
 from rollbook_registry.console.text.translation import format_quantity, gettext, ngettext
 from rollbook_registry.console.views.service_list import limit_to_namespace, make_service_row
 from rollbook_registry.naming.model.service_filter import any_service
@@ -50,6 +51,8 @@ class Overview(NamedTuple):
     services: int
     instances: int
     healthy: int
+    private: int
+    private_note: str
     settled: bool
     unhealthy_services: list[ServiceRow]
     unhealthy_total: int
@@ -89,11 +92,12 @@ def build_overview(
     can_read = limit_to_namespace(can_read, namespace)
     index = catalog.services
     readable = index if can_read is any_service else [s for s in index if can_read(s.key)]
-    healthy = instances = 0
+    healthy = instances = private = 0
     partly = []
     for service in readable:
         instances += len(service.instances)
         healthy += service.healthy
+        private += service.private.count if service.private else 0
         if service.healthy < len(service.instances) and service.key not in troubled:
             partly.append(service)
     partly.sort(key=lambda s: (s.healthy > 0, s.healthy / len(s.instances), s.key))
@@ -119,6 +123,7 @@ def build_overview(
         rejections=len(rejections),
         disagreeing=sum(not r.agrees for r in replicas),
         instances=instances,
+        private=private,
         settled=settled,
     )
     return Overview(
@@ -127,6 +132,8 @@ def build_overview(
         services=len(readable) + sum(index.get(key) is None for key in troubled),
         instances=instances,
         healthy=healthy,
+        private=private,
+        private_note=gettext(PRIVATE_INSTANCES_NOTE) if private else "",
         settled=settled,
         unhealthy_services=[make_service_row(s, catalog.durable_records) for s in partly[:MAX_LISTED]],
         unhealthy_total=len(partly),
@@ -154,6 +161,7 @@ def _summarize(
     rejections: int,
     disagreeing: int,
     instances: int,
+    private: int,
     settled: bool,
 ) -> tuple[str, str]:
     """Return the headline and tone for the most serious condition that applies."""
@@ -240,6 +248,7 @@ def _summarize(
             "warn",
         ),
         (rejections, gettext("The registry is rejecting some clients."), "warn"),
+        (private and not instances, gettext("All instances%(where)s are private.", where=where), "warn"),
         (
             not instances,
             gettext("No instances are registered%(where)s.", where=where)

@@ -48,11 +48,15 @@ class CallerCount(NamedTuple):
 
 
 class ClientSubscription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A service that a client subscribes to, and the delivery state. Only UDP sets ``split_support``."""
+    """A service that a client subscribes to, and the delivery state.
+
+    Only UDP sets ``split_support``, and ``is_private``, which means that the client receives a private list.
+    """
 
     service: ServiceKey
     progress: SubscriberProgress
     split_support: str = FULL_SUPPORT
+    is_private: bool = False
 
 
 class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -97,10 +101,19 @@ class SubscriberReporter:
         return msgspec.structs.replace(report, split_callers=listed, split_caller_count=len(found))
 
     def count_callers(self, key: ServiceKey) -> int:
-        """Count the clients that depend on a service. Pattern subscribers and long polls only observe it."""
-        topic = self._topics.get(key)
-        named = sum(s.by_name and s.subscriber.is_caller for s in topic.subscriptions) if topic else 0
-        return named + sum(1 for _ in self._describe_udp_subscriptions(key, ""))
+        """Count the clients that depend on a service's shared instances.
+
+        Pattern subscribers and long polls only observe the service, and a laptop may call its own instance.
+        """
+        topic, service = self._topics.get(key), self._get_service(key)
+        named = (
+            [s.subscriber for s in topic.subscriptions if s.by_name and s.subscriber.is_caller]
+            if topic
+            else []
+        )
+        if service is not None and service.private:
+            named = [each for each in named if each.encode_private_push(key, "") is None]
+        return len(named) + sum(not each.is_private for each in self._describe_udp_subscriptions(key, ""))
 
     def iterate_callers(self, key: ServiceKey) -> Iterator[Iterable[ServiceKey]]:
         """Yield the services that each caller has registered. Subscriptions can change between the items."""

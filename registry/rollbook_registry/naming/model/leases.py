@@ -368,9 +368,13 @@ class PodRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaul
 
 
 def make_entry_record(lease_entry: LeaseEntry) -> EntryRecord:
-    # To keep snapshots small, include only the registrants that determine ownership.
-    registrant = lease_entry.registrant
-    if registrant and not (is_unverified(registrant, lease_entry.ref.ip) or lease_entry.relayed_pod):
+    # To keep snapshots small, include only the registrants that determine ownership or privacy.
+    registrant, is_shared = lease_entry.registrant, lease_entry.private_to is None
+    if (
+        registrant
+        and is_shared
+        and not (is_unverified(registrant, lease_entry.ref.ip) or lease_entry.relayed_pod)
+    ):
         registrant = ""
     return EntryRecord(
         entry=lease_entry.entry,

@@ -20,6 +20,10 @@ class PrivateInstance(NamedTuple):
     metadata_size: int
 
 
+def _pair_addresses(machine: Machine) -> list[tuple[str, str]]:
+    return [(machine.source, address) for address in machine.addresses]
+
+
 class PrivateInstances:
     """A service's private instances, indexed by key and by machine.
 
@@ -30,7 +34,7 @@ class PrivateInstances:
     def __init__(self) -> None:
         self.count = 0
         self.by_key: dict[InstanceKey, list[PrivateInstance]] = {}
-        self._by_address: dict[str, dict[InstanceKey, Instance]] = {}
+        self._by_address: dict[tuple[str, str], dict[InstanceKey, Instance]] = {}
 
     def __iter__(self) -> Iterator[PrivateInstance]:
         return (each for at_key in self.by_key.values() for each in at_key)
@@ -39,19 +43,19 @@ class PrivateInstances:
         """Replace the instances stored under a key, and return the previous instances."""
         old = self.by_key.pop(key, [])
         self.count += len(new) - len(old)
-        for address in {address for each in old for address in each.machine}:
+        for address in {address for each in old for address in _pair_addresses(each.machine)}:
             del self._by_address[address][key]
             if not self._by_address[address]:
                 del self._by_address[address]
         if new:
             self.by_key[key] = new
         for each in new:
-            for address in each.machine:
+            for address in _pair_addresses(each.machine):
                 self._by_address.setdefault(address, {})[key] = each.instance
         return old
 
     def list_on_machine(self, machine: Machine) -> list[Instance]:
         found: dict[InstanceKey, Instance] = {}
-        for address in machine:
+        for address in _pair_addresses(machine):
             found.update(self._by_address.get(address, ()))
         return list(found.values())

@@ -24,6 +24,10 @@ def get_registrant_pod(registrant: str) -> str:
     return registrant.removeprefix(POD_PREFIX).partition(" ")[0] if registrant.startswith(POD_PREFIX) else ""
 
 
+def get_registrant_address(registrant: str) -> str:
+    return registrant.rpartition(" ")[2]
+
+
 def is_unverified(registrant: str, ip: str) -> bool:
     """Return whether the registrant is an anonymous client at an address other than ``ip``."""
     return bool(registrant) and registrant != ip and " " not in registrant

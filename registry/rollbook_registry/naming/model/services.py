@@ -348,7 +348,7 @@ class ServiceIndex:
         self.totals.ownerless += sign
         self.totals.metadata += sign * private.metadata_size
         self.totals.ownerless_metadata += sign * private.metadata_size
-        for address in private.machine:
+        for address in private.machine.addresses:
             self.private_addresses[address] += sign
             if not self.private_addresses[address]:
                 del self.private_addresses[address]

@@ -1,5 +1,9 @@
 """Decides which registrations are private, and to which machine.
 
+A caller is on a registration's machine if both connect from the same source address, and have one of their
+own addresses in common. Neither is enough alone: everyone has the same source behind a NAT or a port forward,
+and many machines have the same virtual addresses. When in doubt, a caller receives the shared instances.
+
 The replica that accepts a registration decides, and the result is replicated and saved with the entry.
 Replicas therefore agree on every list even while a rolling update changes ``--shared-networks``. A new
 setting takes effect when a gRPC client reconnects, or with an HTTP client's next heartbeat.
@@ -8,23 +12,35 @@ setting takes effect when a gRPC client reconnects, or with an HTTP client's nex
 from __future__ import annotations
 
 import ipaddress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.identifiers import check_namespace
+from rollbook.model.identifiers import check_namespace, unmap_ipv4
 from rollbook_common.nacos_client.copy_marks import MARK_KEYS
-from rollbook_registry.naming.model.registrants import get_registrant_pod
+from rollbook_registry.naming.model.registrants import get_registrant_address, get_registrant_pod
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model import Entry
 
-Machine = tuple[str, ...]
-"""The addresses by which a machine is recognized. Clients that share any of them are on the same machine."""
+_CONTAINER_NETWORKS: Final = tuple(
+    ipaddress.IPv4Network(f"{prefix}.0/24")
+    for prefix in (*(f"172.{n}.0" for n in range(17, 32)), "10.88.0", "10.89.0")
+)
+"""The addresses that Docker and Podman give to their bridges and containers on every machine."""
 
-_DOCKER_BRIDGES: Final = frozenset(ipaddress.IPv4Address(f"172.{n}.0.1") for n in range(17, 32))
-"""The host's addresses on the networks that Docker and Compose create, which are the same on every laptop."""
+_VIRTUAL_ADAPTERS: Final = frozenset(
+    {"192.168.56.1", "10.255.255.254", "10.211.55.2", "10.0.2.15", "198.18.0.1"}
+)
+"""The default addresses of VirtualBox, WSL, Parallels, a VirtualBox guest, and tunneling proxies."""
+
+
+class Machine(NamedTuple):
+    """The address from which a client connects, and the addresses that it reports or registers."""
+
+    source: str
+    addresses: tuple[str, ...]
 
 
 def _parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
@@ -35,14 +51,22 @@ def _parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address |
     return getattr(address, "ipv4_mapped", None) or address
 
 
-def identify_machine(*reported: str, source: str = "") -> Machine:
-    """Return the reported addresses that can identify a machine or, if there are none, the source address."""
-    addresses = [
-        str(address)
-        for address in [_parse_address(text) for text in reported]
-        if address and not (address.is_loopback or address.is_unspecified or address in _DOCKER_BRIDGES)
-    ]
-    return identify_machine(source) if source and not addresses else tuple(addresses)
+def _list_own_addresses(source: str, *reported: str) -> tuple[str, ...]:
+    """Return the reported addresses that can tell one machine from another."""
+    found: dict[str, None] = {}
+    for text in reported:
+        if (address := _parse_address(text)) is None:
+            continue
+        is_container = str(address) != source and any(address in each for each in _CONTAINER_NETWORKS)
+        if not (address.is_loopback or address.is_unspecified or is_container):
+            found[str(address)] = None
+    return tuple(found)
+
+
+def identify_caller(source: str, *reported: str) -> Machine:
+    """Identify a caller. If it reports no usable address, it may be connecting from its own."""
+    source = unmap_ipv4(source)
+    return Machine(source, _list_own_addresses(source, *reported) or _list_own_addresses(source, source))
 
 
 class SharedNetworks:
@@ -61,26 +85,37 @@ class SharedNetworks:
             except (Problem, ValueError):
                 raise bad_value("--shared-networks", item, accepted) from None
 
-    def _is_outside(self, namespace: str, ip: str) -> bool:
+    def is_outside(self, namespace: str, ip: str) -> bool:
         address = _parse_address(ip)
         return address is not None and not any(address in each for each in self.by_namespace[namespace])
 
-    def omit_shared(self, namespace: str, machine: Machine) -> Machine:
-        """Drop the addresses in shared networks, such as that of a node through which a laptop connects."""
-        return tuple(ip for ip in dict.fromkeys(machine) if self._is_outside(namespace, ip))
+    def applies_to(self, entry: Entry, registrant: str) -> bool:
+        """Return whether an entry can be private. Those of pods and bridges are always shared."""
+        is_copy = not MARK_KEYS.isdisjoint(entry.metadata)
+        return entry.namespace in self.by_namespace and not is_copy and not get_registrant_pod(registrant)
 
-    def find_private_machine(self, entry: Entry, registrant: str, reported_ip: str) -> Machine | None:
-        """Return the machine to which a Nacos client's ephemeral entry is private, or ``None`` if shared.
+    def find_private_addresses(
+        self, entry: Entry, registrant: str, reported_ip: str
+    ) -> tuple[str, ...] | None:
+        """Return the addresses to which a Nacos client's ephemeral entry is private, or ``None`` if shared.
 
         The result is empty if no address identifies the machine, in which case nobody receives the instance.
         """
-        namespace, is_copy = entry.namespace, not MARK_KEYS.isdisjoint(entry.metadata)
-        if namespace not in self.by_namespace or is_copy or get_registrant_pod(registrant):
+        if not self.applies_to(entry, registrant):
             return None
-        source = registrant.rpartition(" ")[2]
-        client = identify_machine(reported_ip or entry.ip, source=source)
+        namespace, source = entry.namespace, get_registrant_address(registrant)
+        addresses = _list_own_addresses(source, entry.ip, reported_ip)
         # The registry does not resolve host names. If the entry has one, use the client's address instead.
-        location = entry.ip if _parse_address(entry.ip) else next(iter(client), source)
-        if not self._is_outside(namespace, location):
+        is_name = _parse_address(entry.ip) is None
+        location = next(iter(addresses), source) if is_name else entry.ip
+        if not self.is_outside(namespace, location):
             return None
-        return self.omit_shared(namespace, identify_machine(entry.ip) + client)
+        if self._is_forwarder(namespace, source):
+            addresses = tuple(ip for ip in addresses if ip not in _VIRTUAL_ADAPTERS)
+        return tuple(ip for ip in addresses if self.is_outside(namespace, ip))
+
+    def _is_forwarder(self, namespace: str, source: str) -> bool:
+        """Return whether a source is evidently a port forward, a node or proxy, or a NAT to the internet."""
+        address = _parse_address(source)
+        is_local = source in {"127.0.0.1", "::1"}
+        return address is None or is_local or address.is_global or not self.is_outside(namespace, source)

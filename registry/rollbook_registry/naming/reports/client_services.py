@@ -11,6 +11,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from rollbook_registry.naming.model.merge import group_key
+from rollbook_registry.naming.model.registrants import get_registrant_address
 from rollbook_registry.naming.reports.client_health import find_own_groups, list_instances
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ def index_remote_registrations(catalog: Catalog) -> Steps[RemoteRegistrations]:
     found: dict[str, list[GroupKey]] = {}
     for lease in list(catalog.leases.by_id.values()):
         for ref, entry in list(lease.entries.items()) if lease.kind.is_nacos_or_http else ():
-            if (address := entry.registrant.rpartition(" ")[2]) not in {"", ref.ip}:
+            if (address := get_registrant_address(entry.registrant)) not in {"", ref.ip}:
                 found.setdefault(address, []).append(group_key(ref))
         yield
     return found

@@ -103,7 +103,7 @@ def explain_with_reasons(
 
 def _describe_privacy(catalog: Catalog, ref: EntryRef) -> Phrase:
     private = catalog.services.find_private(ref.service_key, ref.key)
-    addresses = ", ".join(dict.fromkeys(ip for each in private for ip in each.machine))
+    addresses = ", ".join(dict.fromkeys(ip for each in private for ip in each.machine.addresses))
     return Phrase(
         "it is private to %(machine)s, because it is outside the shared networks",
         machine=addresses or Phrase("an unidentified machine"),

@@ -69,7 +69,9 @@ class EntryTable:
             registrant = old.registrant
         lease_entry.registrant = registrant
         if reported_ip is not None and entry.namespace in self.shared_networks.by_namespace:
-            lease_entry.private_to = self.shared_networks.find_private_machine(entry, registrant, reported_ip)
+            lease_entry.private_to = self.shared_networks.find_private_addresses(
+                entry, registrant, reported_ip
+            )
         self.store_entry(lease, lease_entry, old)
         if old is not None and old.silent:
             self.record_entry_event(lease_entry, EventReason.RECOVERED)

@@ -8,6 +8,8 @@ from rollbook_registry.naming.model.events import Event, ServiceChanged, Service
 from rollbook_registry.naming.model.merge import merge_entries
 from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.model.private_instances import PrivateInstance
+from rollbook_registry.naming.model.registrants import get_registrant_address
+from rollbook_registry.naming.model.shared_networks import Machine
 from rollbook_registry.naming.state.effective_overrides import apply_overrides
 from rollbook_registry.naming.state.pod_instances import follow_pod
 
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+    from rollbook_registry.naming.model.leases import LeaseEntry
     from rollbook_registry.naming.model.merge import GroupKey, ListedInstances
     from rollbook_registry.naming.model.services import ServiceIndex
     from rollbook_registry.naming.state.durable_records import DurableRecords
@@ -81,7 +84,7 @@ class InstanceLists:
         changed: dict[ServiceKey, None] = {}
         for ref, entries in changes.items():
             private = [
-                PrivateInstance(one.instance, e.private_to or (), metadata_size(e.entry.metadata))
+                PrivateInstance(one.instance, _find_machine(e), metadata_size(e.entry.metadata))
                 for e in sorted(entries, key=lambda e: (not e.orphan, e.alive, e.order, e.lease))
                 for one in self._apply_overrides(merge_entries([e]).listed)
             ]
@@ -174,3 +177,9 @@ def _leave_unchanged(listed: ListedInstances) -> ListedInstances:
 
 def _measure_metadata(listed: ListedInstances) -> int:
     return sum(metadata_size(one.instance.metadata) for one in listed)
+
+
+def _find_machine(lease_entry: LeaseEntry) -> Machine:
+    # An older registry does not record a registrant that has connected from the entry's own address.
+    source = get_registrant_address(lease_entry.registrant) or lease_entry.entry.ip
+    return Machine(source, lease_entry.private_to or ())

@@ -27,6 +27,8 @@ type options struct {
 	Username  string `json:"username"`
 	Password  string `json:"password"`
 	Directory string `json:"directory"`
+	// Selects the SDK's default, with which it keeps its previous list if it receives an empty one.
+	IgnoreEmpty bool `json:"ignore_empty"`
 }
 
 type instance struct {
@@ -217,9 +219,8 @@ func main() {
 			ClientConfig: &constant.ClientConfig{
 				NamespaceId: o.Namespace, Username: o.Username, Password: o.Password,
 				CacheDir: o.Directory, LogDir: o.Directory, LogLevel: "info", TimeoutMs: 5000,
-				NotLoadCacheAtStart: true,
-				// Otherwise subscribers are not notified of an empty list.
-				UpdateCacheWhenEmpty: true,
+				NotLoadCacheAtStart:  true,
+				UpdateCacheWhenEmpty: !o.IgnoreEmpty,
 			},
 			ServerConfigs: servers,
 		}

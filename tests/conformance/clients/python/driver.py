@@ -232,8 +232,8 @@ async def main():
         .load_cache_at_start(load_cache_at_start=False)
         .build()
     )
-    # Without this, the SDK does not report that a service has become empty.
-    config.set_update_cache_when_empty(update_cache_when_empty=True)
+    # By default, the SDK does not report that a service has become empty.
+    config.set_update_cache_when_empty(update_cache_when_empty=not options.get("ignore_empty"))
     driver = Driver(config, await NacosNamingService.create_naming_service(config))
     emit(event="ready", client=f"nacos-sdk-python {importlib.metadata.version('nacos-sdk-python')}")
     reader = asyncio.StreamReader(limit=1 << 23)

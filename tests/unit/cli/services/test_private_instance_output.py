@@ -22,14 +22,17 @@ async def registry(start):
 
 
 async def test_private_instances_are_shown_and_can_be_taken_offline(registry, run):
-    async with connected(registry.server.grpc_port, client_ip="192.0.2.9") as laptop:
+    async with (
+        connected(registry.server.grpc_port, client_ip="192.0.2.9") as laptop,
+        connected(registry.server.grpc_port, client_ip="192.0.2.8") as caller,
+    ):
         await laptop.register(80, ip="192.0.2.1")
         for command in ("describe", "explain"):
             _, output = await run(command, "orders")
             assert "private to 192.0.2.1, 192.0.2.9" in output
             assert MISSING_NETWORK_ADVICE not in output
         assert "State:      no shared instances" in (await run("describe", "orders"))[1]
-        await laptop.subscribe()
+        await caller.subscribe()
         await until(lambda: registry.core.outages.may_lack_network(ORDERS))
         doctor = ("doctor", "--session-port", str(registry.server.session_port))
         for command in (("describe", "orders"), ("explain", "orders"), doctor):
@@ -41,6 +44,46 @@ async def test_private_instances_are_shown_and_can_be_taken_offline(registry, ru
         code, output = await run("offline", "orders", "192.0.2.1:80")
         assert code == 0, output
         assert "offline, private to" in (await run("describe", "orders"))[1]
+
+
+async def run_doctor(registry, run):
+    return " ".join((await run("doctor", "--session-port", str(registry.server.session_port)))[1].split())
+
+
+async def test_listing_the_wrong_network_is_visible_everywhere(registry, run):
+    async with connected(registry.server.grpc_port, client_ip="192.0.2.1") as pod:
+        await pod.register(80, ip="192.0.2.1")
+        listing = (await run("get"))[1]
+        assert re.search(r"PRIVATE\norders +0 +0 +1", listing)
+        overview = await registry.text("/console")
+        assert "All instances are private." in overview
+        for text in (listing, overview, (await run("get", "orders"))[1]):
+            assert "--shared-networks" in text
+        assert 'rollbook_private_instances{namespace="public"} 1' in await registry.text("/metrics")
+
+
+async def test_doctor_names_a_laptop_whose_home_network_is_listed(registry, run):
+    async with connected(registry.server.grpc_port, client_ip="10.0.0.7") as laptop:
+        await laptop.register(80, ip="10.0.0.7")
+        assert "@@orders at 10.0.0.7 (from 127.0.0.1)" in await run_doctor(registry, run)
+
+
+async def test_doctor_does_not_warn_about_the_own_gateway_of_a_laptop(registry, run):
+    registry.core.complete_initial_sync()
+    spring = {"preserved.register.source": "SPRING_CLOUD"}
+    async with (
+        connected(registry.server.grpc_port, client_ip="192.0.2.1") as provider,
+        connected(registry.server.grpc_port, client_ip="192.0.2.1") as gateway,
+    ):
+        await provider.register(80, ip="192.0.2.1")
+        await gateway.register(81, service="gateway", ip="192.0.2.1", metadata=spring)
+        for service in ("orders", "gateway", "missing"):
+            await gateway.about("SubscribeServiceRequest", service, subscribe=True, clusters="")
+        await until(registry.core.outages.list_unregistered)
+        output = await run_doctor(registry, run)
+        assert "@@missing" in output
+        assert "gateway" not in output
+        assert "orders" not in output
 
 
 async def test_doctor_warns_about_shared_networks_of_an_unknown_namespace(registry, run):

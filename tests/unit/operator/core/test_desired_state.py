@@ -3,6 +3,7 @@
 import pytest
 
 from rollbook.model import Entry
+from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
 from rollbook_operator.core.desired_state import PodState, compute_desired_state, diff_entries
 from rollbook_operator.core.pod_entries import cluster_from_zone, has_readiness_probe, sidecar_ports
 
@@ -27,6 +28,7 @@ def test_running_pod_has_an_entry_with_address_zone_and_owner(pod):
             ip="10.1.0.1",
             port=8080,
             cluster="eu-1a",
+            metadata={FROM_ZONE_KEY: "true"},
             instance_id="orders:8080:a-1",
             owner="uid-a-1",
             ready=True,
@@ -170,9 +172,9 @@ def test_instance_id_template_is_expanded_and_truncated(pod):
 
 
 def test_region_metadata_can_be_overridden_by_an_annotation(pod):
-    assert compute_desired_state(pod(), "eu-1a", "eu-1").entries[0].metadata == {"region": "eu-1"}
+    assert compute_desired_state(pod(), "eu-1a", "eu-1").entries[0].metadata["region"] == "eu-1"
     own = annotated(pod, {"metadata.rollbook.io/region": "mine"})
-    assert compute_desired_state(own, "eu-1a", "eu-1").entries[0].metadata == {"region": "mine"}
+    assert compute_desired_state(own, "eu-1a", "eu-1").entries[0].metadata["region"] == "mine"
 
 
 def test_zone_becomes_a_valid_cluster_name():

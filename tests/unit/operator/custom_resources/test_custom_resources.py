@@ -21,6 +21,7 @@ from rollbook.model.records import (
     ServiceSettings,
 )
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
+from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
 from rollbook_operator.core import desired_state
 from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName
 from rollbook_operator.core.service_registrations import (
@@ -221,8 +222,8 @@ def test_registration_registers_a_pod_without_annotations(web):
     )
     wanted = evaluate(registrations, web())
     assert [(e.service, e.port, e.weight, e.metadata) for e in wanted.entries] == [
-        ("web", 8080, 3.0, {"version": "2", "port-name": "http"}),
-        ("web", 9090, 3.0, {"version": "2", "port-name": "admin"}),
+        ("web", 8080, 3.0, {"version": "2", "port-name": "http", FROM_ZONE_KEY: "true"}),
+        ("web", 9090, 3.0, {"version": "2", "port-name": "admin", FROM_ZONE_KEY: "true"}),
     ]
     assert wanted.uses_rollbook
     assert count(registrations, web())[ResourceName("shop", "a")].registered == 1

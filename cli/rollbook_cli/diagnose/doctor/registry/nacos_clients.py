@@ -34,6 +34,31 @@ def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:
                 "Alternatively, give their providers `rollbook.io/linger: 36s` and a longer grace period."
             ),
         )
+    if report.unlisted_sources:
+        names = ", ".join(
+            f"{each.instance.service_key} at {each.instance.ip} (from {each.source})"
+            for each in report.unlisted_sources
+        )
+        yield (
+            "warning",
+            "shared networks",
+            f"these instances receive everyone's calls, but connect from an unlisted network: {names}",
+            (
+                "If they run on laptops, narrow --shared-networks (registry.sharedNetworks in the chart) so "
+                "that it excludes their addresses. Otherwise, add the network that they connect from."
+            ),
+        )
+    if report.zoned_services:
+        names = ", ".join(str(ref.service_key) for ref in report.zoned_services)
+        yield (
+            "warning",
+            "Go callers",
+            f"a recent Go SDK finds no instances of these services in the cluster DEFAULT: {names}",
+            (
+                "Kitex and Kratos ask for that instance cluster by default. If you use them, annotate the "
+                "pods of these services with `rollbook.io/cluster: DEFAULT`."
+            ),
+        )
     if report.missing_replicas:
         missing = ", ".join(map(str, report.missing_replicas))
         yield "warning", "Nacos clients", f"could not be checked on these replicas: {missing}", ""

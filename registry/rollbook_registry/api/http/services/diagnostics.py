@@ -328,6 +328,8 @@ class DiagnosticsApi:
         answered = [report for report in reports.values() if report is not None]
         foreign = dict.fromkeys(found for report in answered for found in report.foreign_addresses)
         callers = {ref.service_key: ref for report in answered for ref in report.spring_callers}
+        unlisted = dict.fromkeys(each for report in answered for each in report.unlisted_sources)
+        zoned = {ref.service_key: ref for report in answered for ref in report.zoned_services}
         problems = list({p.uid: p for report in answered for p in report.connection_problems}.values())
         # Check only the pods that were created after every replica had started recording connections. An
         # older pod may have connected without being recorded.
@@ -352,6 +354,8 @@ class DiagnosticsApi:
                 interrupted_starts=starts,
                 foreign_addresses=[found for found in foreign if can_read(found.instance.service_key)],
                 spring_callers=[callers[key] for key in sorted(callers) if can_read(key)],
+                unlisted_sources=[each for each in unlisted if can_read(each.instance.service_key)],
+                zoned_services=[zoned[key] for key in sorted(zoned) if can_read(key)],
                 missing_replicas=sorted(ordinal for ordinal in reports if reports[ordinal] is None),
             )
         )

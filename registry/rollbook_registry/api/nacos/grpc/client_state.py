@@ -17,9 +17,10 @@ import structlog
 
 from rollbook.errors import Problem, over_limit
 from rollbook.model.identifiers import LeaseId, ServiceKey
-from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, NO_SUPPORT
+from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, MAY_IGNORE_WEIGHTS, NO_SUPPORT
 from rollbook_common.nacos.messages import (
     BRIDGE_USER_AGENT,
+    GO_USER_AGENT,
     JAVA_USER_AGENT,
 )
 from rollbook_common.nacos.split_weights import is_spring_instance
@@ -28,7 +29,7 @@ from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_pushes import GrpcConfigListener
 from rollbook_registry.api.nacos.grpc.list_pushes import GrpcPushEncoder, PushId
-from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
+from rollbook_registry.api.nacos.service_info import IGNORING_EMPTY_LISTS, NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import check_cluster_filter
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.discovery.bulk_writes import (
@@ -41,7 +42,7 @@ from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Sub
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import CONNECTION_LEASE_PREFIX, LeaseKind
 from rollbook_registry.naming.model.service_filter import any_service
-from rollbook_registry.naming.model.shared_networks import Machine, identify_machine
+from rollbook_registry.naming.model.shared_networks import Machine, identify_caller
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -110,7 +111,10 @@ class GrpcPeer(NamedTuple):
 
     def make_query(self, clusters: str, *, healthy_only: bool = False) -> ServiceInfoQuery:
         is_spring = self.pod is not None and self.pod.is_spring_client(self.user_agent)
-        return ServiceInfoQuery(NacosTransport.GRPC, clusters, healthy_only, self.is_bridge, is_spring)
+        ignores_empty = self.user_agent.startswith(IGNORING_EMPTY_LISTS)
+        return ServiceInfoQuery(
+            NacosTransport.GRPC, clusters, healthy_only, self.is_bridge, is_spring, ignores_empty
+        )
 
 
 class GrpcSubscriber(Subscriber):
@@ -152,6 +156,8 @@ class GrpcSubscriber(Subscriber):
         # there is nothing to warn about.
         if peer.make_query("").is_for_spring or key in published:
             return FULL_SUPPORT
+        if peer.user_agent.startswith(GO_USER_AGENT):
+            return MAY_IGNORE_WEIGHTS
         is_spring = any(is_spring_instance(entries[0].metadata) for entries in published.values())
         return IGNORES_WEIGHTS if is_spring else FULL_SUPPORT
 
@@ -180,6 +186,7 @@ class NacosConnection:
     __slots__ = (
         "_context",
         "_entry_count",
+        "_has_shared_instance",
         "_large_list_turn",
         "_last_renewed_at",
         "_latest_write",
@@ -218,6 +225,7 @@ class NacosConnection:
         self.published_entries: dict[ServiceKey, list[Entry]] = {}
         self.registrant = ""
         self._machine: Machine | None = None
+        self._has_shared_instance = False
         self._entry_count = 0
         self._large_list_turn: asyncio.Lock | None = None
         self._latest_write: asyncio.Task[None] | None = None
@@ -258,25 +266,28 @@ class NacosConnection:
 
     @property
     def machine(self) -> Machine:
-        """The addresses whose private instances this client receives."""
+        """The machine whose private instances this client receives."""
         if self._machine is None:
             self._machine = self._identify_machine()
         return self._machine
 
     def _identify_machine(self, registered_ip: str = "") -> Machine:
         peer = self.peer
-        if peer.pod is not None or peer.is_bridge:
-            return ()
-        return identify_machine(peer.reported_ip, registered_ip, source=peer.ip)
+        if peer.pod is not None or peer.is_bridge or self._has_shared_instance:
+            return Machine(peer.ip, ())
+        return identify_caller(peer.ip, peer.reported_ip, registered_ip)
 
-    def _note_registered_address(self, ip: str) -> None:
-        """Use an address that the client registers as one of the addresses that identify its machine.
+    def _note_registered_entry(self, entry: Entry) -> None:
+        """Identify the client's machine again, now that it has registered an address.
 
         This can change which private instances the client receives, so the lists of its subscribed services
         that have private instances are pushed again.
         """
-        before, self._machine = self.machine, self._identify_machine(ip)
-        if set(before) == set(self._machine):
+        before, networks = self.machine, self._context.registry.catalog.shared_networks
+        if networks.find_private_addresses(entry, self.registrant, self.peer.reported_ip) is None:
+            self._has_shared_instance = True
+        self._machine = self._identify_machine(entry.ip)
+        if before == self._machine:
             return
 
         def publish_again(catalog: Catalog, now: float) -> None:
@@ -487,7 +498,7 @@ class NacosConnection:
         if entries:
             self.published_entries[key] = list(entries)
             if key.namespace in self._context.registry.catalog.shared_networks.by_namespace:
-                self._note_registered_address(entries[0].ip)
+                self._note_registered_entry(entries[0])
         else:
             del self.published_entries[key]
 

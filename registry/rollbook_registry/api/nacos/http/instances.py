@@ -36,7 +36,7 @@ from rollbook_registry.api.nacos.instance_normalization import (
     normalize_ip,
     parse_existing_ref,
 )
-from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
+from rollbook_registry.api.nacos.service_info import IGNORING_EMPTY_LISTS, NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import (
     GROUP_SEPARATOR,
     grouped_service_name,
@@ -50,7 +50,7 @@ from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.model.registrants import POD_PREFIX
-from rollbook_registry.naming.model.shared_networks import Machine, identify_machine
+from rollbook_registry.naming.model.shared_networks import Machine, identify_caller
 from rollbook_registry.naming.state.pod_ownership import (
     find_relayed_pod,
     is_protected_from,
@@ -339,8 +339,9 @@ class InstanceHandlers:
         heartbeats, so the registry repeats the registration on the client's behalf.
         """
         registrant = held.registrant or client
-        machine = self._networks.find_private_machine(held.entry, registrant, "")
-        if (machine is None) != (held.private_to is None):
+        addresses = self._networks.find_private_addresses(held.entry, registrant, "")
+        # An older registry may have stored other addresses, or a private entry without its registrant.
+        if addresses != held.private_to or (addresses and not held.registrant):
             self._registry.register_http_instance(
                 held.lease, held.entry, registrant, reported_ip="", from_heartbeat=True
             )
@@ -399,7 +400,7 @@ class InstanceHandlers:
         self, parameters: Parameters, codec: V1Codec, *, is_for_spring: bool = False
     ) -> PreparedCall:
         """Prepare an instance lookup. A request that includes a UDP port also subscribes to changes."""
-        key, query = _read_list_query(parameters, codec, is_for_spring=is_for_spring)
+        key, usual = _read_list_query(parameters, codec, is_for_spring=is_for_spring)
         port, app = (
             parameters.get_integer("udpPort" if codec is V1 else "port", 0),
             parameters.get_text("app"),
@@ -410,7 +411,10 @@ class InstanceHandlers:
         reported_ip = parameters.get_text("clientIP" if codec is V1 else "ip") if can_be_private else ""
 
         def answer(client_ip: str, user_agent: str, identity: ClientIdentity) -> HttpReply | None:
-            machine = self._identify_caller(key, reported_ip, client_ip, user_agent) if can_be_private else ()
+            query = _adapt_query(usual, user_agent)
+            machine = (
+                self._identify_caller(key, reported_ip, client_ip, user_agent) if can_be_private else None
+            )
             if port > 0:
                 subscribers.subscribe_http_client(
                     key, query, client_ip, port, user_agent, app, identity=identity, machine=machine
@@ -422,10 +426,13 @@ class InstanceHandlers:
 
         return answer
 
-    def _identify_caller(self, key: ServiceKey, reported_ip: str, source: str, user_agent: str) -> Machine:
-        if user_agent.startswith(BRIDGE_USER_AGENT):
-            return ()
-        return self._networks.omit_shared(key.namespace, identify_machine(reported_ip, source=source))
+    def _identify_caller(
+        self, key: ServiceKey, reported_ip: str, source: str, user_agent: str
+    ) -> Machine | None:
+        """Return a caller's machine, or ``None`` if the caller cannot receive private instances."""
+        machine = identify_caller(source, reported_ip)
+        is_outside = any(self._networks.is_outside(key.namespace, ip) for ip in machine.addresses)
+        return machine if is_outside and not user_agent.startswith(BRIDGE_USER_AGENT) else None
 
     async def stream_instance_list(self, request: RequestContext) -> Any:
         """Send a list, even if it is too large for the fast path."""
@@ -434,6 +441,7 @@ class InstanceHandlers:
         if (reply := answer(request.client_ip, request.user_agent, request.identity)) is not None:
             return reply
         key, query = _read_list_query(request.parameters, request.codec, is_for_spring=is_spring)
+        query = _adapt_query(query, request.user_agent)
         data = await self._service_info_cache.load_large_list(key, query)
         if data is not None:
             return request.codec.wrap_json(data)
@@ -448,7 +456,7 @@ class InstanceHandlers:
             machine = self._identify_caller(
                 key, parameters.get_text("ip"), request.client_ip, request.user_agent
             )
-            if private := self._service_info_cache.list_private_hosts(key, query, machine):
+            if machine and (private := self._service_info_cache.list_private_hosts(key, query, machine)):
                 return private
         hosts = self._service_info_cache.iterate_hosts(key, query)
         return (
@@ -779,6 +787,12 @@ def _parse_json_parameter(name: str, text: str, type_: type[T]) -> T:
         raise NacosError(
             f"Param '{name}' is illegal: {problem.detail}", code=NacosErrorCode.INVALID
         ) from None
+
+
+def _adapt_query(query: ServiceInfoQuery, user_agent: str) -> ServiceInfoQuery:
+    if user_agent.startswith(IGNORING_EMPTY_LISTS):
+        return msgspec.structs.replace(query, ignores_empty=True)
+    return query
 
 
 def _read_list_query(

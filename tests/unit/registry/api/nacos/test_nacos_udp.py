@@ -120,6 +120,18 @@ async def test_only_a_laptop_is_pushed_its_private_instance(start, listen):
     await until(lambda: own.ports == {1})
 
 
+async def test_a_go_client_receives_a_placeholder_for_its_last_offline_instance(registry, listen):
+    nacos, go, java = Nacos(registry), await listen(), await listen()
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, port=80, metadata="kind=http")
+    await subscribe(registry, java)
+    query = {"serviceName": "orders", "udpPort": go.port, "headers": {"User-Agent": "Nacos-Go-Client:v1.0.1"}}
+    await nacos.ok("GET", "/ns/instance/list", **query)
+    await nacos.ok("PUT", "/ns/instance", **INSTANCE, port=80, enabled="false")
+    await until(lambda: go.ports == {1} and java.raw and not java.ports)
+    (host,) = (await nacos.ok("GET", "/ns/instance/list", **query))["hosts"]
+    assert (host["ip"], host["enabled"], host["metadata"]) == ("127.0.0.1", False, {"kind": "http"})
+
+
 async def test_changing_only_the_traffic_split_causes_a_push(registry, listen):
     def pushed_weights():
         return client.raw and [host["weight"] for host in json.loads(client.pushes[-1]["data"])["hosts"]]

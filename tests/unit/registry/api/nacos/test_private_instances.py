@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 from tests.support.nacos.grpc_client import connected, ports
 from tests.support.nacos.http_client import Nacos
+from tests.support.network.source_forwarder import forward_from
 from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import ignore_stalls, starter
@@ -20,13 +22,15 @@ from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod
 from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
 from rollbook_common.rollouts.selection import list_candidates
 from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.naming.model.leases import make_entry_record
 from rollbook_registry.naming.model.shared_networks import SharedNetworks
 
 pytestmark = pytest.mark.slow
 
-NETWORKS = ("public=10.0.0.0/8", "public=fd00::/16")
+NETWORKS = ("public=10.0.0.0/8", "public=fd00::/16", "public=127.0.1.0/24")
 SETTINGS = {"shared_networks": NETWORKS, "nacos_grpc": True, "grpc_port": 0, "expiry_tick": 0.01}
 WIFI, VPN, OTHER, NAT, DOCKER = "192.168.1.5", "192.0.2.5", "192.0.2.6", "198.51.100.1", "172.17.0.1"
+VIRTUAL_BOX, CONTAINER, SERVER = "192.168.56.1", "172.17.0.2", "127.0.1.5"
 LAPTOP = {"serviceName": "orders", "ip": WIFI, "port": 2}
 SHARED = {"serviceName": "orders", "ip": "10.0.0.1", "port": 1}
 
@@ -42,9 +46,14 @@ async def registry(start):
 @pytest.fixture
 async def join():
     async with contextlib.AsyncExitStack() as stack:
-        yield lambda registry, ip, **fields: stack.enter_async_context(
-            connected(registry.server.grpc_port, client_ip=ip, **fields)
-        )
+
+        async def join(registry, ip, source="", **fields):
+            port = registry.server.grpc_port
+            if source:
+                port = await stack.enter_async_context(forward_from(source, port))
+            return await stack.enter_async_context(connected(port, client_ip=ip, **fields))
+
+        yield join
 
 
 async def look_up(registry, ip, **query):
@@ -66,10 +75,16 @@ async def query(client):
         ({"ip": "fd01::1"}, "[fd01:0:0:0:0:0:0:1%en0]", NAT, ("fd01::1",)),
         ({"ip": WIFI}, VPN, NAT, (WIFI, VPN)),
         ({"ip": WIFI}, "", NAT, (WIFI,)),
-        ({"ip": WIFI}, "127.0.1.1", f"ann {VPN}", (WIFI, VPN)),
+        ({"ip": WIFI}, "127.0.1.1", f"ann {VPN}", (WIFI,)),
         ({"ip": WIFI}, DOCKER, "10.0.0.9", (WIFI,)),
         ({"ip": DOCKER}, "nonsense", "127.0.0.1", ()),
         ({"ip": "orders-0.orders"}, "10.1.1.1", NAT, None),
+        ({"ip": "orders"}, CONTAINER, "10.0.0.9", None),
+        ({"ip": "orders"}, CONTAINER, VPN, ()),
+        ({"ip": DOCKER}, DOCKER, NAT, ()),
+        ({"ip": "172.20.0.2"}, "", "172.20.0.2", ("172.20.0.2",)),
+        ({"ip": VIRTUAL_BOX}, VIRTUAL_BOX, VPN, (VIRTUAL_BOX,)),
+        *(({"ip": VIRTUAL_BOX}, WIFI, source, (WIFI,)) for source in ("127.0.0.1", "10.0.0.9", "8.8.8.8")),
         ({"ip": "laptop.local"}, VPN, NAT, (VPN,)),
         ({"ip": WIFI}, VPN, f"pod:uid {WIFI}", None),
         ({"ip": WIFI, "metadata": {ORIGIN_KEY: "nacos"}}, VPN, NAT, None),
@@ -77,7 +92,9 @@ async def query(client):
     ],
 )
 def test_the_machine_of_a_registration(fields, reported, registrant, expected):
-    assert SharedNetworks(NETWORKS).find_private_machine(an_entry(**fields), registrant, reported) == expected
+    assert (
+        SharedNetworks(NETWORKS).find_private_addresses(an_entry(**fields), registrant, reported) == expected
+    )
 
 
 @pytest.mark.parametrize(
@@ -148,6 +165,69 @@ async def test_two_laptops_can_register_the_same_docker_address(registry, join):
     assert [await query(each) for each in (first, second, third)] == [[2], [2], [1]]
     await first.deregister()
     assert [await query(each) for each in (first, second)] == [[1], [2]]
+
+
+@pytest.mark.parametrize("address", [VIRTUAL_BOX, "10.255.255.254", WIFI])
+async def test_laptops_with_the_same_address_are_told_apart_by_their_source(start, join, address):
+    registry = await start(**SETTINGS | {"shared_networks": ("public=10.0.0.0/16",)})
+    await Nacos(registry).ok("POST", "/ns/instance", **SHARED)
+    provider, own, other = [await join(registry, address, f"127.0.0.{n}") for n in (2, 2, 3)]
+    await provider.register(2, ip=address)
+    assert [await query(own), await query(other)] == [[2], [1]]
+    for source, expected in [("127.0.0.2", [2]), ("127.0.0.3", [1])]:
+        async with forward_from(source, registry.server.http_port) as port:
+            assert await look_up(SimpleNamespace(url=f"http://127.0.0.1:{port}"), address) == expected
+
+
+@pytest.mark.parametrize(
+    ("registered", "reported", "source"),
+    [
+        (WIFI, DOCKER, "127.0.0.2"),
+        (CONTAINER, CONTAINER, "127.0.0.2"),
+        (VIRTUAL_BOX, VIRTUAL_BOX, "127.0.0.1"),
+        (VIRTUAL_BOX, VIRTUAL_BOX, SERVER),
+    ],
+)
+async def test_a_common_source_and_a_common_address_identify_nobody(
+    registry, join, registered, reported, source
+):
+    provider, colleague = [await join(registry, reported, source) for _ in range(2)]
+    await provider.register(2, ip=registered)
+    assert registry.catalog.services.private_count == 1
+    assert await query(colleague) == [1]
+
+
+@pytest.mark.parametrize(("address", "source"), [(CONTAINER, SERVER), (WIFI, "127.0.0.2")])
+async def test_a_client_that_registers_a_shared_instance_receives_no_private_one(
+    registry, join, address, source
+):
+    provider, gateway = await join(registry, address, "127.0.0.2"), await join(registry, address, source)
+    await provider.register(2, ip=address)
+    await gateway.subscribe()
+    await gateway.register(3, service="gateway", ip="10.0.0.5")
+    if address == WIFI:
+        assert ports(await gateway.pushed()) == [1]
+    await gateway.register(4, service="admin", ip=address)
+    assert await query(gateway) == [1]
+
+
+async def test_a_container_on_a_listed_server_can_register_its_host_name(registry, join):
+    await (await join(registry, CONTAINER, SERVER)).register(2, ip="orders-host")
+    assert await look_up(registry, "10.0.0.2") == [1, 2]
+
+
+async def test_the_record_of_a_private_entry_keeps_the_source_of_a_user(registry):
+    await Nacos(registry).ok("POST", "/ns/instance", **LAPTOP)
+    (entry,) = [
+        e for lease in registry.catalog.leases.by_id.values() for e in lease.entries.values() if e.private_to
+    ]
+    entry.registrant = f"ann {VPN}"
+    assert make_entry_record(entry).registrant == f"ann {VPN}"
+
+    # An older registry stored no such registrant, and could store the source among the addresses.
+    entry.registrant, entry.private_to = "", (WIFI, NAT)
+    await Nacos(registry).ok("PUT", "/ns/instance/beat", **LAPTOP)
+    assert [await look_up(registry, ip) for ip in (WIFI, NAT)] == [[2], [1]]
 
 
 async def test_a_caller_is_also_recognized_by_the_address_that_it_registers(registry, join):
