@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
+import re
 import signal
 import sys
 import threading
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
 _SYNONYMS: Final = {"list": "get", "get": "list", "ns": "namespace"}
+_DASHED_VALUE: Final = re.compile(r"-(?:\d|[^-].)")
 
 
 class _TakesGlobalOptions(click.Command):
@@ -62,6 +65,27 @@ class CommandWithGlobalOptions(_TakesGlobalOptions):
         ctx.obj = load_client_settings(ctx)
 
 
+class CommandWithValues(CommandWithGlobalOptions):
+    """A subcommand whose arguments can start with a dash, such as ``-1`` or ``-Xmx512m``.
+
+    Click's ``ignore_unknown_options`` would read the ``n`` in ``-Xmn1g`` as an option, and would accept a
+    misspelled option as a value. Instead, each such argument is hidden from the parser behind a NUL
+    character.
+    """
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        options = {name: each for each in self.get_params(ctx) for name in each.opts}
+        hidden = []
+        for previous, arg in itertools.pairwise(["", *args]):
+            option = options.get(previous)
+            is_option_value = isinstance(option, click.Option) and not option.is_flag
+            is_value = _DASHED_VALUE.match(arg) and arg[:2] not in options and not is_option_value
+            hidden.append(f"\0{arg}" if is_value else arg)
+        rest = super().parse_args(ctx, hidden)
+        ctx.params = {k: v.removeprefix("\0") if isinstance(v, str) else v for k, v in ctx.params.items()}
+        return rest
+
+
 class GroupWithGlobalOptions(_TakesGlobalOptions, CommandGroup):
     """A command group that accepts the global options, and its subgroups' names in singular or plural."""
 
@@ -90,7 +114,7 @@ def _global_options(context: click.Context) -> list[click.Parameter]:
 
 
 def api_command(
-    name: str, *, needs_server: bool = True
+    name: str, *, needs_server: bool = True, cls: type[click.Command] = CommandWithGlobalOptions
 ) -> Callable[[Callable[..., Awaitable[None]]], click.Command]:
     """Turn an async function into a subcommand.
 
@@ -109,7 +133,7 @@ def api_command(
             except KeyboardInterrupt:
                 sys.exit(exit_codes.INTERRUPTED)
 
-        return click.command(name, cls=CommandWithGlobalOptions)(run)
+        return click.command(name, cls=cls)(run)
 
     return decorate
 

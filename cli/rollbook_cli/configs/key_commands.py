@@ -24,7 +24,8 @@ from rollbook_cli.configs.content import (
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import describe_namespace, resolve_namespace
-from rollbook_cli.subcommand_base import api_command
+from rollbook_cli.subcommand_base import CommandWithValues, api_command
+from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.comparison import (
     ADDED,
     REMOVED,
@@ -37,7 +38,6 @@ from rollbook_common.configs.keys.model import DEFAULT_PROFILE, KeyedContent, re
 from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.keys.promotion import find_differences, promote, set_value
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
-from rollbook_common.configs.secret_masking import guess_format
 from rollbook_common.program.terminal_output import make_visible
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ def _choose(comparison: Comparison, key: str, profile: str, names: list[str]) ->
     return found
 
 
-@api_command("set")
+@api_command("set", cls=CommandWithValues)
 @data_id_argument
 @click.argument("key")
 @click.argument("value")
@@ -188,7 +188,7 @@ async def fetch_keyed_content(
 ) -> tuple[PresentText, KeyedContent]:
     key = make_config_key(data_id, namespace=namespace, group=api.scope["group"])
     present = await fetch_formal_text(api, data_id, namespace=namespace)
-    config_type = guess_format(key, present.type or "text")
+    config_type = select_format(key.data_id, present.type or "text")
     if not present.text:
         raise click.ClickException(f"configuration {key} does not exist")
     if present.encrypted_data_key:

@@ -24,8 +24,8 @@ from rollbook_cli.configs.key_commands import dry_run_option
 from rollbook_cli.configs.search import MAX_TEXT_LENGTH, fetch_matches
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import fetch_titles, format_namespace
-from rollbook_cli.subcommand_base import api_command, is_option_given
-from rollbook_common.configs.secret_masking import guess_format
+from rollbook_cli.subcommand_base import CommandWithValues, api_command, is_option_given
+from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.text_replacement import Replacement
 from rollbook_common.program.terminal_output import make_visible, style
 from rollbook_common.program.wording import format_count
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
 
 
-@api_command("replace")
+@api_command("replace", cls=CommandWithValues)
 @click.argument("old")
 @click.argument("new")
 @click.argument("patterns", metavar="[DATAID]...", nargs=-1)
@@ -95,7 +95,9 @@ async def replace_in_configs(
         if present.encrypted_data_key or replacement.old.encode() not in present.text:
             continue
         found.append(key)
-        content, has_warning = _preview(name, replacement, present.text, guess_format(key, present.type))
+        content, has_warning = _preview(
+            name, replacement, present.text, select_format(key.data_id, present.type)
+        )
         is_unsafe |= has_warning
         write = partial(
             write_config, api, key.data_id, content, expected_md5=present.md5, details=details, note=note
@@ -158,7 +160,7 @@ def _preview(name: str, replacement: Replacement, old: bytes, config_type: str) 
     click.echo(style(name, bold=True))
     print_changed_lines(old, content, config_type)
     warning = replacement.find_warning(old, content, config_type)
-    if message := warning or replacement.find_notice(old):
+    for message in [warning] if warning else replacement.list_notices(old, content, config_type):
         click.echo(f"Warning: {name}: {make_visible(str(message))}", err=True)
     return content, warning is not None
 

@@ -34,7 +34,8 @@ from rollbook.model.configs import (
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.kept_clients import format_stop_command, make_key
 from rollbook_cli.connection.api_client import RefusedError, UnreachableError
-from rollbook_common.rollouts.change import Precedent, StagedChange, find_precedent, find_syntax_error
+from rollbook_common.configs.syntax import describe_breakage
+from rollbook_common.rollouts.change import Precedent, StagedChange, find_precedent
 from rollbook_common.rollouts.judge import RolloutError
 
 if TYPE_CHECKING:
@@ -108,7 +109,9 @@ class RolloutRelease:
             raise RolloutError(
                 f"the configuration is managed by {regular.source}; make the change there instead"
             )
-        syntax_error = find_syntax_error(self.data_id, regular.type, self.text, b"", quote=True)
+        if syntax_error := describe_breakage(self.data_id, regular.type, self.text, b""):
+            previous = await self._api.fetch_text(f"{self._path}/history/{regular.version}")
+            syntax_error = describe_breakage(self.data_id, regular.type, self.text, previous.body)
         change = StagedChange(self.text, b"", find_precedent(self.md5, history), syntax_error, regular.type)
         beta, stop_first = await self._fetch_beta(), f"stop it first with `{self.stop_command}`"
         if beta is not None and beta.version.md5 != self.md5:

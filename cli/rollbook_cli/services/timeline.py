@@ -19,7 +19,7 @@ from rollbook_cli.output.formats import WIDE, format_time, output_option, print_
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.event_wording import get_event_text
 from rollbook_common.api.timeline import CONFIG, KINDS, SUSPECT_SECONDS, Timeline
-from rollbook_common.configs.secret_masking import guess_format
+from rollbook_common.configs.formats import select_format
 from rollbook_common.program.tables import format_table, make_visible
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
@@ -233,7 +233,7 @@ async def _fetch_diff(api: ApiClient, suspect: Suspect) -> list[str]:
         old, new = [
             await api.fetch_text(f"{path}/{n}", scope) for n in (suspect.previous_version, entry.version)
         ]
-        config_type = guess_format(entry.config, new.headers.get("Config-Type", "text"))
+        config_type = select_format(entry.config.data_id, new.headers.get("Config-Type", "text"))
         lines = format_changed_lines(old.body, new.body, config_type)
         hidden = len(lines) - MAX_DIFF_LINES
         return lines[:MAX_DIFF_LINES] + [f"  ... and {format_count(hidden, 'more line')}"] * (hidden > 0)

@@ -11,12 +11,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from rollbook.model.configs import guess_config_type
-
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator
-
-    from rollbook.model.configs import ConfigKey
 
     Span = tuple[int, int]
 
@@ -90,11 +86,6 @@ _LINE: Final = re.compile(rb"\s*+([^\r\n]+)")
 _BLOCK_HEADER: Final = re.compile(rb"(?:[&!]\S*+[ \t]*)*+(?:([|>][+\d-]{0,2})[ \t]*)?(?:(?<=\s)#.*)?")
 _ENTRY: Final = re.compile(rb"""(?:- +)?(?:["']?([\w.-]{1,128})["']?(?::(?: +|$)| *= +|=(?=["'])))?""")
 _SPACE: Final = re.compile(rb"\s*")
-
-
-def guess_format(key: ConfigKey, config_type: str) -> str:
-    """Return the format for masking and highlighting, guessing it if the publisher declared no type."""
-    return guess_config_type(key.data_id) if config_type in {"text", "unset"} else config_type
 
 
 def mask_secrets(content: bytes, config_type: str) -> bytes:

@@ -2,7 +2,7 @@
 
 Findings are warnings. They cover invalid syntax as well as content that parses but that applications reject
 or misread, such as a duplicate key. `find_parse_error` reports only what stops an application from loading
-the content, because the registry can reject a publish on that basis.
+the content, because a publish or a rollout can be rejected on that basis.
 
 The registry runs this check in a thread, on content from its users. Each checker therefore puts limits in
 front of its parser, and reports content that exceeds them instead of reading it.
@@ -15,9 +15,9 @@ import itertools
 import re
 from typing import TYPE_CHECKING, Final
 
-from rollbook.model.configs import guess_config_type
 from rollbook.parsers.findings import ContentError, Finding, UncheckedContentError, normalize_content
 from rollbook.parsers.properties_parser import check_properties, parse_properties
+from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.json_syntax import check_json, parse_commented_json
 from rollbook_common.configs.markup_syntax import XmlCheck, check_html, check_xml
 
@@ -52,23 +52,30 @@ def check_syntax(text: str, config_type: str) -> list[Finding]:
     return sorted(findings)
 
 
-def select_format(data_id: str, config_type: str) -> str:
-    """Return the format in which applications parse a configuration, or an empty string if it is unknown.
+def select_checked_format(data_id: str, config_type: str) -> str:
+    """Return the format in which a configuration can be broken, or an empty string if it cannot be.
 
-    The extension takes precedence, because Spring ignores the type and Nacos clients rarely set it. Clients
-    encrypt the content if the data ID starts with ``cipher-``.
+    Clients encrypt the content if the data ID starts with ``cipher-``.
     """
-    if data_id.startswith("cipher-"):
+    format_ = select_format(data_id, config_type)
+    return format_ if format_ in _CHECKS and not data_id.startswith("cipher-") else ""
+
+
+def describe_breakage(data_id: str, config_type: str, content: bytes, previous: bytes) -> str:
+    """Describe why new content is broken, which means that it does not parse although ``previous`` did.
+
+    A template that has never parsed is therefore not broken. The result does not quote the content.
+    """
+    format_ = select_checked_format(data_id, config_type)
+    error = find_parse_error(content, format_)
+    if not error or (previous and find_parse_error(previous, format_)):
         return ""
-    for format_ in (guess_config_type(data_id), config_type):
-        if format_ in _CHECKS:
-            return format_
-    return ""
+    return f"{data_id} is not valid {format_}: {error}"
 
 
 def find_publish_warnings(data_id: str, text: str, config_type: str) -> list[Finding]:
     """Return the findings of `check_syntax`, and the values that would not be read as they are written."""
-    format_ = config_type if config_type in _CHECKS else select_format(data_id, config_type)
+    format_ = select_checked_format(data_id, config_type)
     findings = check_syntax(text, format_)
     if format_ in {"yaml", "properties"}:
         from rollbook_common.configs import misread_values  # noqa: PLC0415  # slow to import

@@ -9,6 +9,7 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.phrases import Phrase
 from rollbook_common.configs.keys.model import KeyedContent, extend_name
+from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES, LIST, Node
 from rollbook_common.configs.keys.text_edits import GARBLED_IN_PROPERTIES, NON_ASCII
 from rollbook_common.configs.syntax import check_syntax
@@ -19,7 +20,9 @@ _ENDS_IN_NUMBER: Final = re.compile(rb"(?<=\d)\.?\d")
 _BETWEEN_DIGITS: Final = re.compile(rb"(?<=\d)\d")
 _LIKELY_KEY: Final = re.compile(rb"^[ \t\[]*+([\w.-]++)[ \t]*+(?::\s|=|\])", re.MULTILINE)
 _PLACEHOLDER: Final = re.compile(r"\$\{([\w.-]+)")
-_IN_WORD: Final = re.compile(rb"(?<=\w)\w")
+# Hyphens and dots join the words of a name, as in order-db.shop.svc.
+_STARTS_IN_WORD: Final = re.compile(rb"(?<=\w)\w|(?<=\w[.-])\w")
+_ENDS_IN_WORD: Final = re.compile(rb"(?<=\w)[.-]?\w")
 
 
 class Replacement(NamedTuple):
@@ -49,10 +52,11 @@ class Replacement(NamedTuple):
         number = Phrase("the match on line %(line)s begins or ends inside a number", line=line)
         return Phrase("%(first)s, and %(second)s", first=misreading, second=number) if misreading else number
 
-    def find_notice(self, before: bytes) -> Phrase | None:
-        """Point out a match inside a word. This is often intended, so it does not prevent publishing."""
-        line = self._find_line(before, _IN_WORD, _IN_WORD)
-        return Phrase("the match on line %(line)s begins or ends inside a word", line=line) if line else None
+    def list_notices(self, before: bytes, after: bytes, config_type: str) -> list[Phrase]:
+        """Point out a match inside a word, and any side effects. These do not prevent publishing."""
+        line = self._find_line(before, _STARTS_IN_WORD, _ENDS_IN_WORD)
+        in_word = Phrase("the match on line %(line)s begins or ends inside a word or a name", line=line)
+        return [in_word] * bool(line) + list_override_warnings(before, after, config_type)
 
     def _find_line(self, content: bytes, at_start: re.Pattern[bytes], at_end: re.Pattern[bytes]) -> int:
         """Return the line of the first occurrence that matches ``at_start`` or ``at_end``, or 0."""

@@ -60,20 +60,6 @@ def _can_sdk_parse(content: bytes, type_: str) -> bool:
     return True
 
 
-def find_syntax_error(data_id: str, type_: str, content: bytes, previous: bytes, *, quote: bool) -> str:
-    """Describe the first syntax error. The result reveals some of the content only if ``quote`` is set."""
-    from rollbook_common.configs.syntax import check_syntax  # noqa: PLC0415  # most programs parse nothing
-
-    findings = check_syntax(content.decode(), type_)
-    # Ignore the error if the previous content was invalid too. Otherwise, content such as a template could
-    # never be rolled out.
-    if not findings or (previous and check_syntax(previous.decode(), type_)):
-        return ""
-    if quote:
-        return f"{data_id}: {findings[0]}"
-    return f"{data_id} is not valid {type_} at line {findings[0].line}, column {findings[0].column}"
-
-
 def find_precedent(md5: str, history: Sequence[PastVersion]) -> Precedent:
     """Look up content in ``history``, which lists the newest version first."""
     path: dict[str, None] = {}

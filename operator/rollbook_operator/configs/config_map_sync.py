@@ -25,7 +25,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook_common.program.pacing import Pacer
 from rollbook_common.program.waiting import wait_for_event
-from rollbook_common.rollouts.change import StagedChange, find_precedent, find_syntax_error
+from rollbook_common.rollouts.change import StagedChange, find_precedent
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs import map_rollout
@@ -421,10 +421,9 @@ class ConfigPublisher:
             return None
         precedent = find_precedent(desired.published.md5, await self._registry_client.read_history(key))
         contents = desired.content, previous or b""
-        # A parser's message can quote the content, which Events must not do.
-        error = await asyncio.to_thread(
-            find_syntax_error, key.data_id, desired.published.type, *contents, quote=False
-        )
+        from rollbook_common.configs.syntax import describe_breakage  # noqa: PLC0415  # slow to import
+
+        error = await asyncio.to_thread(describe_breakage, key.data_id, desired.published.type, *contents)
         return StagedChange(*contents, precedent, error, desired.published.type)
 
     async def _look_up_owner(self, key: ConfigKey) -> None:

@@ -144,7 +144,7 @@ class RegistryComponents:
             max_failures=settings.nacos_login_failures,
             has_configs=lambda: self.configs.catalog.stored_bytes > 0,
             is_store_local=not settings.etcd_endpoints,
-            is_data_dir_temporary=is_data_dir_temporary,
+            is_data_dir_temporary=is_data_dir_temporary or settings.may_lose_data_dir,
             external_series=settings.oidc_series,
         )
         self.user_sessions = SessionService(

@@ -101,6 +101,11 @@ class RegistrySettings(DiscoverySettings, ApiSettings, StorageSettings, BackupSe
         )
 
     @property
+    def may_lose_data_dir(self) -> bool:
+        """Whether the data directory may be replaced even though it has survived a restart."""
+        return False
+
+    @property
     def has_anonymous_clients(self) -> bool:
         return self.nacos and self.needs_identity and not self.needs_login
 

@@ -18,7 +18,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook.phrases import Phrase
 from rollbook_common.api.broken_configs import BrokenConfig
-from rollbook_common.configs.syntax import find_parse_error, select_format
+from rollbook_common.configs.syntax import find_parse_error, select_checked_format
 from rollbook_common.program.pacing import SLICE_SECONDS, Pacer, paced
 from rollbook_registry.configs.core.records import (
     FORMAL,
@@ -265,7 +265,7 @@ class BrokenContent:
 
 
 def _select_format(key: VersionKey, record: ConfigRecord) -> str:
-    return "" if record.encrypted_data_key else select_format(key.config.data_id, record.type)
+    return "" if record.encrypted_data_key else select_checked_format(key.config.data_id, record.type)
 
 
 async def _parse(content: bytes, format_: str) -> str:

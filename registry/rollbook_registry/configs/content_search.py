@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from rollbook.patterns import compile_wildcards
 from rollbook_common.api.config_search import ConfigMatch, ConfigMatches
+from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
-from rollbook_common.configs.secret_masking import guess_format
 from rollbook_common.program.pacing import paced, run_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.configs.core.key_and_text_search import SearchTerm
@@ -94,7 +94,7 @@ class ContentSearch:
     async def _find_lines(self, term: SearchTerm, config: StoredConfig) -> tuple[list[MatchingLine], bool]:
         """Return the matching lines, and whether the search was complete. A syntax error can hide keys."""
         content, cache = config.content, self._center.key_indexes
-        config_type = guess_format(config.key.config, self._center.catalog.find_type(config))
+        config_type = select_format(config.key.config.data_id, self._center.catalog.find_type(config))
         index = None
         if term.needs_index(content, config_type):
             if (index := cache.find(config, config_type)) is None:

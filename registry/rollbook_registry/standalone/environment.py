@@ -196,6 +196,11 @@ def find_warnings(nacos: NacosEnvironment, settings: RegistrySettings, password:
 def _find_ignored_data(nacos: NacosEnvironment) -> Iterator[str]:
     environment, home = nacos.variables, nacos.home
     remedy = f"mount a SQL dump or an export zip at {home}/import"
+    # Projects that use a database rarely mount the data directory, because Nacos did not need it.
+    remedy += (
+        f'. To keep your edits after "docker compose down", add the volume nacos-data:{home}/data, and '
+        "declare nacos-data under the top-level volumes key"
+    )
     if names := sorted(
         name for name, text in environment.items() if text and _DATABASE_VARIABLE.fullmatch(name)
     ):

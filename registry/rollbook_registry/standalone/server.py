@@ -37,6 +37,11 @@ class StandaloneSettings(RegistrySettings):
         return not self.needs_login
 
     @property
+    def may_lose_data_dir(self) -> bool:
+        """An anonymous volume survives a restart, but not ``docker compose down``."""
+        return True
+
+    @property
     def known_host_names(self) -> frozenset[str] | None:
         names = super().known_host_names
         return None if names is None else names | find_private_suffixes()

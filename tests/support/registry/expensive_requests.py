@@ -803,6 +803,8 @@ MEASURED_ELSEWHERE = {
     "Archives have their own limits and tests.": expand(
         "GET /nacos/v3/admin/cs/config/export",
         "POST /nacos/v3/admin/cs/config/{import,clone}",
+        "GET /nacos/v3/console/cs/config/{export,export2}",
+        "POST /nacos/v3/console/cs/config/import",
     ),
     "These handle the versions of a single configuration, and diffs have their own limits and tests.": expand(
         "GET /configs/{dataId}/diff",

@@ -50,6 +50,8 @@ MAX_NAME_CHARACTERS: Final = 8_000_000
 _PLATFORM_KEY: Final = "spring.config.activate.on-cloud-platform"
 _ACTIVATION_CLUE: Final = re.compile("profile|platform", re.IGNORECASE)
 _PART: Final = re.compile(r"\[(\d{1,9})\]|\[[^\]]*+\]|[^.\[]++")
+_DOT_BEFORE_BRACKET: Final = re.compile(r"(\[[^\]]*+\])|\.(?=\[)")
+_PLAIN_IN_BRACKETS: Final = re.compile(r"\[([a-z][a-z0-9]*)\]")
 _INDEX: Final = re.compile(r"\[\d*\]")
 
 
@@ -118,12 +120,17 @@ class Key:
 
 def relax_name(name: str) -> str:
     """Normalize a name, so that ``max-active``, ``max_active`` and ``maxActive`` are equal. Drop indexes."""
-    return (_INDEX.sub("", name) if "[" in name else name).replace("-", "").replace("_", "").lower()
+    name = _INDEX.sub("", name.replace(".[", "[")) if "[" in name else name
+    return name.replace("-", "").replace("_", "").lower()
 
 
 def relax_part(part: str | int) -> str | int:
-    """Normalize one part of a name. Spring takes a part in brackets literally."""
-    return part if isinstance(part, int) or "[" in part else relax_name(part)
+    """Normalize one part of a name. Spring takes a part in brackets literally, so ``[a]`` equals ``a``."""
+    if isinstance(part, int):
+        return part
+    if plain := _PLAIN_IN_BRACKETS.fullmatch(part):
+        return plain[1]
+    return part if "[" in part else relax_name(part)
 
 
 def extend_name(name: str, part: str | int) -> str:
@@ -137,11 +144,15 @@ def format_name(path: Iterable[str | int]) -> str:
 
 
 def split_name(name: str) -> list[str | int]:
-    """Split a name at its dots and brackets. A malformed name, such as ``a..b``, is a single part."""
+    """Split a name at its dots and brackets. A malformed name, such as ``a..b``, is a single part.
+
+    As in Spring, a dot before a bracket makes no difference.
+    """
     if name.count(".") + name.count("[") > MAX_KEY_DEPTH:
         return [name]
     parts: list[str | int] = [int(found[1]) if found[1] else found[0] for found in _PART.finditer(name)]
-    return parts if parts and format_name(parts) == name else [name]
+    usual = _DOT_BEFORE_BRACKET.sub(r"\1", name) if ".[" in name else name
+    return parts if parts and format_name(parts) == usual else [name]
 
 
 class KeyedContent:

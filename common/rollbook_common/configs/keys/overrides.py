@@ -1,7 +1,8 @@
-"""Finds the edits that applications will not see, because another document takes precedence."""
+"""Finds the edits that applications will not see, or that change more than the user has named."""
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import re
 from typing import TYPE_CHECKING, Final
@@ -10,6 +11,8 @@ from rollbook.parsers.findings import ContentError
 from rollbook.phrases import Phrase
 from rollbook_common.configs.keys.comparison import Comparison, UnparsableError
 from rollbook_common.configs.keys.model import Key, KeyedContent, relax_part
+from rollbook_common.configs.keys.side_effects import iter_side_effects
+from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -20,13 +23,21 @@ _MAX_WARNINGS: Final = 20
 
 
 def list_override_warnings(before: bytes, after: bytes, config_type: str) -> list[Phrase]:
-    """Explain where an edit leaves the effective values unchanged."""
-    try:
-        comparison = Comparison(KeyedContent(after, config_type), KeyedContent(before, config_type))
-        warnings = itertools.islice(_iter_warnings(comparison), _MAX_WARNINGS)
-        return list({str(warning): warning for warning in warnings}.values())
-    except (UnparsableError, ContentError):
+    """Explain where the effective values do not follow an edit, or change along with it."""
+    if config_type not in KEYED_TYPES:
         return []
+
+    def parse() -> tuple[KeyedContent, KeyedContent]:
+        # Each check needs its own copy, because the trees of one content share a limit.
+        return KeyedContent(after, config_type), KeyedContent(before, config_type)
+
+    found: dict[str, Phrase] = {}
+    with contextlib.suppress(UnparsableError, ContentError):
+        for warning in itertools.chain(_iter_warnings(Comparison(*parse())), iter_side_effects(*parse())):
+            found[str(warning)] = warning
+            if len(found) == _MAX_WARNINGS:
+                return [*found.values(), Phrase("further warnings are not shown")]
+    return list(found.values())
 
 
 def _iter_warnings(comparison: Comparison) -> Iterator[Phrase]:
@@ -44,6 +55,12 @@ def _iter_warnings(comparison: Comparison) -> Iterator[Phrase]:
             for path in _iter_settings(edited.build_tree([document])):
                 definitions.setdefault(path, {})[profile] = document.start
     for pair in comparison.differences:
+        if len(pair.profiles) > 1:
+            yield Phrase(
+                "%(key)s changes for all of these profiles, which share a document: %(profiles)s",
+                key=comparison.show(pair).name,
+                profiles=", ".join(pair.profiles)[:200],
+            )
         steps = list(itertools.takewhile(lambda step: not step.is_item, pair.list_ancestry()))
         path = tuple(relax_part(step.part) for step in steps[1:])
         key = next(step.source for step in reversed(steps) if step.source)

@@ -340,12 +340,21 @@ class _Promotion:
             raise _make_unsafe_error(Phrase("the result would not be valid, for example because of an alias"))
         for root, tree in zip(self._roots, trees, strict=True):
             intended, actual = _count_values(root.target or Key()), _count_values(tree)
-            for path, *_ in itertools.chain(actual - intended, intended - actual):
+            for path, value, _ in itertools.chain(actual - intended, intended - actual):
+                name = _describe_key(path, (root.target or Key(), tree), root.profiles)
+                similar = {(path, value + "\n", False), (path, value.removesuffix("\n"), False)}
+                if not self._target.text.endswith("\n") and not similar.isdisjoint(intended - actual):
+                    reason = Phrase(
+                        "the content does not end with a line feed, so the edit would change the final line "
+                        "break of the multi-line value of %(key)s; add a line feed at the end first",
+                        key=name,
+                    )
+                    raise _make_unsafe_error(reason)
                 raise _make_unsafe_error(
                     Phrase(
                         "the edit would leave %(key)s with an unintended value, for example because it "
                         "shares a YAML anchor or a document with another key, or is defined twice",
-                        key=_describe_key(path, (root.target or Key(), tree), root.profiles),
+                        key=name,
                     )
                 )
 

@@ -80,6 +80,7 @@ HTTP_ACTIONS: Final = {
     "DELETE /cs/config": "config.delete",
     "DELETE /cs/config/beta": "config.delete",
     "POST /cs/config/import": "config.batch",
+    "POST /console/cs/config/import": "config.batch",
     "POST /cs/config/clone": "config.batch",
     "DELETE /cs/config/batch": "config.batch",
     "POST /cs/configs/listener": "",

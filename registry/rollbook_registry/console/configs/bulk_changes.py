@@ -48,7 +48,7 @@ class PlannedChange(NamedTuple):
     warning: Phrase | None = None
     effect: Phrase | None = None
     deletes: bool = False
-    notice: Phrase | None = None
+    notices: Sequence[Phrase] = ()
 
 
 class Outcome(NamedTuple):

@@ -31,9 +31,9 @@ from rollbook.model.configs import (
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook.parsers.findings import Finding
 from rollbook.phrases import Phrase
+from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.overrides import list_override_warnings
-from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
-from rollbook_common.configs.secret_masking import MASK, guess_format
+from rollbook_common.configs.secret_masking import MASK
 from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_common.configs.text_merge import CONFLICT_END, CONFLICT_START, merge_texts
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
@@ -357,7 +357,7 @@ class ConfigEditor:
         values = await read_form(request.http, content_field="text")
         self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
         if values.get_text("step") == "highlight":
-            config_type = guess_format(key, values.get_text("type"))
+            config_type = select_format(key.data_id, values.get_text("type"))
             content = values.get_raw("text").encode()
             lines = await run_by_size(len(content), highlight_lines, content, config_type)
             headers = SECURITY_HEADERS | {"Cache-Control": "no-store"}
@@ -504,9 +504,9 @@ class ConfigEditor:
             formal.record.type if formal is not None else guess_config_type(draft.target.config.data_id)
         )
         key = draft.target.config
-        old_type = guess_format(key, formal.record.type if formal is not None else type_)
+        old_type = select_format(key.data_id, formal.record.type if formal is not None else type_)
         overrides = []
-        if request.get_text("compared") and old_type in KEYED_TYPES:
+        if request.get_text("compared"):
             size = len(before) + len(draft.content)
             overrides = await run_by_size(size, list_override_warnings, before, draft.content, old_type)
         return Review(
@@ -516,7 +516,7 @@ class ConfigEditor:
                 compare_texts,
                 before,
                 draft.content,
-                guess_format(key, type_),
+                select_format(key.data_id, type_),
                 old_type=old_type,
                 reveal=reveal,
             ),

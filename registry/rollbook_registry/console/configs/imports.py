@@ -24,7 +24,7 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook.phrases import Phrase
-from rollbook_common.configs.secret_masking import guess_format
+from rollbook_common.configs.formats import select_format
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos.http.configs.zip_exports import pack_configs, warn_of_gray_releases
 from rollbook_registry.api.nacos.http.configs.zip_uploads import (
@@ -458,8 +458,10 @@ def _add_differences(
         line_count = old.count(b"\n") + new.count(b"\n")
         if line_count <= lines_left:
             bytes_left, lines_left = bytes_left - len(old) - len(new), lines_left - line_count
-            old_type = guess_format(config.key, config.present.record.type if config.present else "text")
-            new_type = guess_format(config.key, str(config.archived.details.get("type") or old_type))
+            old_type = select_format(
+                config.key.data_id, config.present.record.type if config.present else "text"
+            )
+            new_type = select_format(config.key.data_id, str(config.archived.details.get("type") or old_type))
             shown[index] = config._replace(
                 lines=compare_texts(old, new, new_type, old_type=old_type, reveal=reveal)
             )

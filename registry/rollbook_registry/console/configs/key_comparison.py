@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
+from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.comparison import (
     ADDED,
     CHANGED,
@@ -17,7 +18,6 @@ from rollbook_common.configs.keys.comparison import (
 from rollbook_common.configs.keys.model import KeyedContent
 from rollbook_common.configs.keys.promotion import promote
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
-from rollbook_common.configs.secret_masking import guess_format
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ def _is_plain_item(pair: Pair) -> bool:
 
 
 def _read_sides(center: ConfigCenter, *configs: StoredConfig) -> _Sides | None:
-    sides = [(c.content, guess_format(c.key.config, center.catalog.find_type(c))) for c in configs]
+    sides = [(c.content, select_format(c.key.config.data_id, center.catalog.find_type(c))) for c in configs]
     is_encrypted = any(config.record.encrypted_data_key for config in configs)
     return sides if not is_encrypted and all(type_ in KEYED_TYPES for _, type_ in sides) else None
 

@@ -13,7 +13,7 @@ from rollbook.model.configs import CONFIG_TYPES, MAX_GRAY_IPS, ConfigKey, make_c
 from rollbook.model.identifiers import check_config_group, check_data_id, check_namespace
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook.phrases import Phrase
-from rollbook_common.configs.secret_masking import guess_format
+from rollbook_common.configs.formats import select_format
 from rollbook_common.program.pacing import paced, run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
@@ -328,7 +328,7 @@ class ConfigPages:
         shown = requested or config or next(iter(gray), None)
         listing = Listing(b"", None, "")
         if shown is not None:
-            config_type = guess_format(key, catalog.find_type(shown))
+            config_type = select_format(key.data_id, catalog.find_type(shown))
             async with self._listings.take_turn():
                 listing = await run_by_size(
                     len(shown.content),
@@ -514,8 +514,8 @@ async def compare_versions(
     """Return the diff between two versions. A missing version counts as empty."""
     before, after = (config.content if config is not None else b"" for config in (old, new))
     old_type, new_type = (
-        guess_format(
-            config.key.config,
+        select_format(
+            config.key.config.data_id,
             config.record.type if config.key.gray == FORMAL else center.catalog.find_type(config),
         )
         if config is not None

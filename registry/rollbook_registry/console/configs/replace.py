@@ -9,7 +9,7 @@ from aiohttp import web
 
 from rollbook.errors import Problem, missing_value
 from rollbook.phrases import Phrase
-from rollbook_common.configs.secret_masking import guess_format
+from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.text_replacement import Replacement
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter
@@ -165,7 +165,7 @@ class ConfigReplacement:
 def _preview(
     change: PlannedChange, config: StoredConfig, replacement: Replacement, *, reveal: bool
 ) -> PlannedChange:
-    config_type = guess_format(change.key, config.record.type)
+    config_type = select_format(change.key.data_id, config.record.type)
     try:
         content = replacement.apply(config.content)
     except Problem as problem:
@@ -176,5 +176,5 @@ def _preview(
     return change._replace(
         lines=[line for line in lines if line.tone in {"added", "removed"}],
         warning=replacement.find_warning(config.content, content, config_type),
-        notice=replacement.find_notice(config.content),
+        notices=replacement.list_notices(config.content, content, config_type),
     )

@@ -418,6 +418,20 @@ def test_logins_need_a_password_and_a_short_one_is_accepted_with_a_warning(conta
     assert container.log_in("nacos") == 200
 
 
+def test_clients_log_in_again_within_a_minute_even_after_a_restart(container):
+    for _ in range(2):
+        container.start(NACOS_AUTH_ENABLE="true", **{PASSWORD: "nacos"})
+        _, body = container.request("POST", "/nacos/v1/auth/login?username=nacos&password=nacos")
+        assert json.loads(body)["tokenTtl"] == 30
+
+
+def test_every_place_that_replaces_a_database_names_the_volume(container):
+    output = container.start(SPRING_DATASOURCE_PLATFORM="mysql")
+    assert f"add the volume nacos-data:{container.home}/data" in output
+    for page in ("README.md", "README.zh-CN.md", "docs/guides/containers.md"):
+        assert "nacos-data:/home/nacos/data" in (EXAMPLE.parents[2] / page).read_text()
+
+
 def test_the_password_can_come_from_a_file(container):
     container.mount("password", "\ufeffa-long-password\r\n")
     for _ in range(2):

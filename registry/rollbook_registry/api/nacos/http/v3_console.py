@@ -34,6 +34,9 @@ def make_console_calls(table: dict[str, NacosCall]) -> dict[str, NacosCall]:
         ("GET /cs/config", "/cs/config", _return_null_if_missing),
         ("POST /cs/config", "/cs/config", None),
         ("DELETE /cs/config", "/cs/config", None),
+        ("POST /cs/config/import", "/cs/config/import", None),
+        ("GET /cs/config/export", "/cs/config/export", None),
+        ("GET /cs/config/export2", "/cs/config/export", None),
     ):
         method, path = line.split()
         call = table.get(f"{method} /v3/admin{admin_path}")

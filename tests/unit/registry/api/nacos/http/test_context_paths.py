@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -10,6 +12,8 @@ import structlog
 from tests.support.registry.logins import SECRET, start_with_users
 
 from rollbook.errors import Problem
+from rollbook_registry.api.nacos.http.call_types import NacosCall
+from rollbook_registry.api.nacos.http.v3_console import make_console_calls
 from rollbook_registry.api.nacos_settings import NacosSettings
 from rollbook_registry.runtime.availability import OutOfService
 
@@ -39,6 +43,38 @@ async def test_console_writes_are_authorized_and_audited_like_admin_writes(start
         events.append({(e["action"], e["object"]) for e in logged if e["event"] == "audit"})
     assert events[0] == events[1]
     assert len(events[0]) == 4
+
+
+@pytest.mark.parametrize("export", ["export", "export2"])
+async def test_a_script_exports_and_imports_a_zip_through_the_console_api(start, export):
+    registry = await start_with_users(start)
+    token = await log_in(registry, "root")
+    await registry.request("POST", f"/v3/console/{CONFIG}&content=x", token=token)
+    async with aiohttp.ClientSession(registry.url) as http:
+        path = f"/v3/console/cs/config/{export}?namespaceId=shop&accessToken={token}"
+        async with http.get(path) as response:
+            archive = await response.read()
+        for query, status in (("", 403), (f"&accessToken={token}", 200)):
+            form = aiohttp.FormData({"policy": "OVERWRITE"})
+            form.add_field("file", archive, filename="export.zip")
+            with structlog.testing.capture_logs() as logged:
+                path = f"/v3/console/cs/config/import?namespaceId=copy{query}"
+                async with http.post(path, data=form) as response:
+                    assert response.status == status, await response.text()
+    assert any(each["event"] == "audit" and each["action"].startswith("config.") for each in logged)
+    _, body, _ = await registry.request("GET", f"/v3/console/{CONFIG.replace('shop', 'copy')}", token=token)
+    assert body["data"]["content"] == "x"
+
+
+def test_the_manual_lists_exactly_the_console_routes():
+    class EveryCall(dict):
+        def get(self, _):
+            return NacosCall(None)
+
+    served = {line.partition("/v3/console/")[2] for line in make_console_calls(EveryCall())}
+    manual = (Path(__file__).parents[6] / "docs/reference/nacos-compatibility.md").read_text()
+    (row,) = re.findall(r"^\| `/v3/console` \|(.*)", manual, re.MULTILINE)
+    assert set(re.findall(r"`(.+?)`", row)) == served
 
 
 async def test_console_responses(start):
