@@ -52,8 +52,9 @@ if TYPE_CHECKING:
 CACHE_MILLIS: Final = 10_000
 """How often Nacos 1.x clients poll for an instance list, in milliseconds."""
 
-IGNORING_EMPTY_LISTS: Final = (GO_USER_AGENT, PYTHON_USER_AGENT, "Nacos-Java-Client:v1.0.0")
-"""The user agents of the clients that keep their old list. The Node.js client sends the last one."""
+GRPC_IGNORES_EMPTY: Final = (GO_USER_AGENT, PYTHON_USER_AGENT)
+HTTP_IGNORES_EMPTY: Final = (GO_USER_AGENT, "Nacos-Java-Client:v1.0.0")
+"""The user agents of the clients that keep their old list. The Node.js client claims to be Java 1.0.0."""
 
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -165,8 +166,10 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         service = self._registry.catalog.get_service(key)
         if service is None or service.private is None:
             return []
-        own = query.select_instances(service.private.list_on_machine(machine))
-        serving = [i for i in own if i.healthy and i.weight and i.port != NO_PORT]
+        own = service.private.list_on_machine(machine)
+        serving = [i for i in query.select_instances(own) if i.healthy and i.weight and i.port != NO_PORT]
+        if own and not serving and query.ignores_empty and not service.instances:
+            serving = query.make_placeholders(own)
         return self._build_hosts(key, serving, protected=False)
 
     def encode_private_list(self, key: ServiceKey, query: ServiceInfoQuery, machine: Machine) -> bytes | None:

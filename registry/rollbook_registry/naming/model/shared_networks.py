@@ -12,6 +12,7 @@ setting takes effect when a gRPC client reconnects, or with an HTTP client's nex
 from __future__ import annotations
 
 import ipaddress
+import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem, bad_value
@@ -30,10 +31,10 @@ _CONTAINER_NETWORKS: Final = tuple(
 )
 """The addresses that Docker and Podman give to their bridges and containers on every machine."""
 
-_VIRTUAL_ADAPTERS: Final = frozenset(
-    {"192.168.56.1", "10.255.255.254", "10.211.55.2", "10.0.2.15", "198.18.0.1"}
+_VIRTUAL_ADAPTER: Final = re.compile(
+    r"192\.168\.\d+\.1|10\.255\.255\.254|10\.211\.55\.2|10\.0\.2\.15|198\.18\.0\.1"
 )
-"""The default addresses of VirtualBox, WSL, Parallels, a VirtualBox guest, and tunneling proxies."""
+"""Matches the default addresses of hypervisors, WSL, a VirtualBox guest, and tunneling proxies."""
 
 
 class Machine(NamedTuple):
@@ -110,8 +111,11 @@ class SharedNetworks:
         location = next(iter(addresses), source) if is_name else entry.ip
         if not self.is_outside(namespace, location):
             return None
-        if self._is_forwarder(namespace, source):
-            addresses = tuple(ip for ip in addresses if ip not in _VIRTUAL_ADAPTERS)
+        # A virtual address is safe if the source is the machine's own. Otherwise, the source may be a NAT, so
+        # use that address only if the machine has no other.
+        real = tuple(ip for ip in addresses if not _VIRTUAL_ADAPTER.fullmatch(ip))
+        if source not in addresses and (real or self._is_forwarder(namespace, source)):
+            addresses = real
         return tuple(ip for ip in addresses if self.is_outside(namespace, ip))
 
     def _is_forwarder(self, namespace: str, source: str) -> bool:

@@ -29,7 +29,7 @@ from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_pushes import GrpcConfigListener
 from rollbook_registry.api.nacos.grpc.list_pushes import GrpcPushEncoder, PushId
-from rollbook_registry.api.nacos.service_info import IGNORING_EMPTY_LISTS, NacosTransport, ServiceInfoQuery
+from rollbook_registry.api.nacos.service_info import GRPC_IGNORES_EMPTY, NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import check_cluster_filter
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.discovery.bulk_writes import (
@@ -111,7 +111,7 @@ class GrpcPeer(NamedTuple):
 
     def make_query(self, clusters: str, *, healthy_only: bool = False) -> ServiceInfoQuery:
         is_spring = self.pod is not None and self.pod.is_spring_client(self.user_agent)
-        ignores_empty = self.user_agent.startswith(IGNORING_EMPTY_LISTS)
+        ignores_empty = self.user_agent.startswith(GRPC_IGNORES_EMPTY)
         return ServiceInfoQuery(
             NacosTransport.GRPC, clusters, healthy_only, self.is_bridge, is_spring, ignores_empty
         )

@@ -36,7 +36,7 @@ from rollbook_registry.api.nacos.instance_normalization import (
     normalize_ip,
     parse_existing_ref,
 )
-from rollbook_registry.api.nacos.service_info import IGNORING_EMPTY_LISTS, NacosTransport, ServiceInfoQuery
+from rollbook_registry.api.nacos.service_info import HTTP_IGNORES_EMPTY, NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import (
     GROUP_SEPARATOR,
     grouped_service_name,
@@ -790,7 +790,7 @@ def _parse_json_parameter(name: str, text: str, type_: type[T]) -> T:
 
 
 def _adapt_query(query: ServiceInfoQuery, user_agent: str) -> ServiceInfoQuery:
-    if user_agent.startswith(IGNORING_EMPTY_LISTS):
+    if user_agent.startswith(HTTP_IGNORES_EMPTY):
         return msgspec.structs.replace(query, ignores_empty=True)
     return query
 

@@ -130,6 +130,8 @@ async def test_a_go_client_receives_a_placeholder_for_its_last_offline_instance(
     await until(lambda: go.ports == {1} and java.raw and not java.ports)
     (host,) = (await nacos.ok("GET", "/ns/instance/list", **query))["hosts"]
     assert (host["ip"], host["enabled"], host["metadata"]) == ("127.0.0.1", False, {"kind": "http"})
+    python = {"User-Agent": "Nacos-Python-Client:v1.0.0"}
+    assert (await nacos.ok("GET", "/ns/instance/list", serviceName="orders", headers=python))["hosts"] == []
 
 
 async def test_changing_only_the_traffic_split_causes_a_push(registry, listen):

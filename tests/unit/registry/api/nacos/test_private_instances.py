@@ -85,6 +85,8 @@ async def query(client):
         ({"ip": "172.20.0.2"}, "", "172.20.0.2", ("172.20.0.2",)),
         ({"ip": VIRTUAL_BOX}, VIRTUAL_BOX, VPN, (VIRTUAL_BOX,)),
         *(({"ip": VIRTUAL_BOX}, WIFI, source, (WIFI,)) for source in ("127.0.0.1", "10.0.0.9", "8.8.8.8")),
+        ({"ip": WIFI}, "192.168.122.1", NAT, (WIFI,)),
+        ({"ip": WIFI}, VIRTUAL_BOX, WIFI, (WIFI, VIRTUAL_BOX)),
         ({"ip": "laptop.local"}, VPN, NAT, (VPN,)),
         ({"ip": WIFI}, VPN, f"pod:uid {WIFI}", None),
         ({"ip": WIFI, "metadata": {ORIGIN_KEY: "nacos"}}, VPN, NAT, None),
@@ -183,6 +185,7 @@ async def test_laptops_with_the_same_address_are_told_apart_by_their_source(star
     ("registered", "reported", "source"),
     [
         (WIFI, DOCKER, "127.0.0.2"),
+        (WIFI, VIRTUAL_BOX, "127.0.0.2"),
         (CONTAINER, CONTAINER, "127.0.0.2"),
         (VIRTUAL_BOX, VIRTUAL_BOX, "127.0.0.1"),
         (VIRTUAL_BOX, VIRTUAL_BOX, SERVER),
@@ -209,6 +212,16 @@ async def test_a_client_that_registers_a_shared_instance_receives_no_private_one
         assert ports(await gateway.pushed()) == [1]
     await gateway.register(4, service="admin", ip=address)
     assert await query(gateway) == [1]
+
+
+async def test_a_go_caller_stops_calling_a_service_whose_only_private_instance_is_offline(registry, join):
+    provider, caller = (
+        await join(registry, WIFI),
+        await join(registry, WIFI, clientVersion="Nacos-Go-Client:v2"),
+    )
+    await provider.register(2, service="new", ip=WIFI, enabled=False)
+    (host,) = (await caller.about("ServiceQueryRequest", "new"))[1]["serviceInfo"]["hosts"]
+    assert (host["ip"], host["enabled"]) == ("127.0.0.1", False)
 
 
 async def test_a_container_on_a_listed_server_can_register_its_host_name(registry, join):
