@@ -308,8 +308,7 @@ class PodDetails(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
         started_at: The Unix time at which the application's running container started.
         has_probe: Whether readiness depends on a probe or a gate, rather than only on a running container.
         never_ran: Whether the pod is stuck or waiting at a step that no configuration can affect.
-        managed_by: The tool that has created this revision, if ``kubectl rollout undo`` would conflict with
-        it.
+        managed_by: The tool that created this revision, if ``kubectl rollout undo`` would conflict with it.
         helm_release: The release as ``namespace/name``, if the remedy requires ``helm rollback``.
     """
 

@@ -169,7 +169,7 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
     lines = [f"Service:    {key.name}", f"Namespace:  {namespace}", f"Group:      {key.group}"]
     lines.append(f"State:      {describe_outage(outage) if outage else state}")
     if count.healthy and not (outage or failure):
-        lines.append("            Health refers to the checks. Rollbook cannot see whether calls succeed.")
+        lines.append("            This reflects health checks. Rollbook cannot see whether calls succeed.")
     if outage and outage.instances and not instances:
         lines.append(f"Last known: {', '.join(outage.instances)}")
     overrides = [

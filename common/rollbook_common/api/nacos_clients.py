@@ -141,8 +141,8 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
             before they registered, and may therefore lack their configurations.
         unlisted_sources: Instances that are shared although they may run on laptops, up to 1,000 for each
             replica.
-        zoned_services: One instance of each service that has none in the instance cluster `DEFAULT` because
-            of zones, and has a Go subscriber that filters by instance cluster itself.
+        zoned_services: The services whose pods are grouped by zone, leaving the instance cluster `DEFAULT`
+            empty, and that have a Go subscriber that filters lists itself. One instance represents each.
         connected_pods: The UIDs of the pods that have connected. Only replicas exchange this field.
         connected_since: The Unix time since which all connections have been recorded, if that is known.
         missing_replicas: The replicas that did not respond or are too old to report their clients.

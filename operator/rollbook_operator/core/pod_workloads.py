@@ -84,7 +84,8 @@ def find_manager(metadata: _Object) -> Manager:
             return Manager("Flux")
         if latest.startswith("helm"):
             return Manager(f"Helm release {release}", f"{namespace}/{release}")
-        # Someone has changed the workload outside of Helm. Only Helm 4 uses server-side apply, and conflicts.
+        # Someone has changed the workload outside of Helm. This causes a conflict only with Helm 4, which
+        # uses server-side apply.
         has_conflict = any(each.get("operation") == "Apply" for each in writers)
         return Manager("", f"{namespace}/{release}" if has_conflict else "")
     # A GitOps tool would revert an undo, and a tool that uses server-side apply would report a conflict.
@@ -117,8 +118,8 @@ def hash_template(pod: _Object, containers: list[_Object], revision: str) -> str
     hashes = []
     for name, values in sorted(parts.items()):
         text = msgspec.json.encode(values, order="sorted").decode()
-        # A StatefulSet's volume claims contain the pod's name, and tracing agents inject the ReplicaSet's
-        # name.
+        # Ignore the pod's name, which appears in a StatefulSet's volume claims, and the revision, which
+        # tracing agents inject as part of the ReplicaSet's name.
         text = text.replace(pod["metadata"]["name"], "").replace(revision, "")
         hashes.append(f"{name}={hash_text(_PER_POD_TEXT.sub('', text))[:6]}")
     return ",".join(hashes)

@@ -173,8 +173,7 @@ class SuspectFinder:
         used: list[ConfigKey],
     ) -> list[Suspect]:
         periods = merge_periods(each for each in usage.reached if each.service == service)
-        # A pod reads the current content of the ``used`` configurations at every start, so all changes reach
-        # it.
+        # A pod reads the configurations in ``used`` at every start, so all of their changes reach it.
         periods |= dict.fromkeys(used, (0.0, math.inf))
         suspects = []
         async for key, reached in paced(periods.items()):

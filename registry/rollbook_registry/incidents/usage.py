@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     """The time of each configuration's change, and the listeners that it had then."""
 
 MAX_RELATIONS: Final = 20_000
-"""The maximum number of (service, configuration) pairs to store, and of calls. Each take about 6 MiB."""
+"""The size limit for the tables of (service, configuration) pairs and of calls. Each takes about 6 MiB."""
 MAX_CPU_SHARE: Final = 0.01
 """Each kind of scan is repeated less often as it becomes more expensive, to stay within this share."""
 _MAX_SCAN_INTERVAL: Final = 60.0

@@ -67,6 +67,7 @@ def test_the_benchmark_table_shows_the_rounded_results(readme):
             200,
             1000,
             read_rounded("MB sent, one pod at a time", column=1),
+            read_rounded("MB sent, one pod at a time", column=-2),
             read_rounded("ms until the last caller drops a stopped pod, one at a time", column=1),
         ],
         [100_000, round(read_peer_result("resident memory: 100,000 instances")), surcharge],
@@ -82,6 +83,12 @@ def test_the_number_of_pods_is_the_one_in_the_sizing_guide(readme):
     advice = re.search(r"Plan for up to (.*?) on each replica", SIZING)[1]
     link_text = re.search(r"\[([^]]*)\]\(docs/guides/sizing.md\)", readme)[1]
     assert find_numbers(link_text) == find_numbers(advice)
+
+
+@in_both_languages
+def test_the_share_of_data_follows_from_the_comparison_with_r_nacos(readme):
+    ours, theirs = (read_rounded("MB sent, one pod at a time", column) for column in (1, -2))
+    assert f" {round(100 * ours / theirs)}%" in readme
 
 
 def test_the_memory_ratio_follows_from_the_comparison_with_nacos():

@@ -28,7 +28,7 @@ def list_override_warnings(before: bytes, after: bytes, config_type: str) -> lis
         return []
 
     def parse() -> tuple[KeyedContent, KeyedContent]:
-        # Each check needs its own copy, because the trees of one content share a limit.
+        # All trees that are built from one `KeyedContent` share a limit, so each check needs its own copy.
         return KeyedContent(after, config_type), KeyedContent(before, config_type)
 
     found: dict[str, Phrase] = {}

@@ -40,8 +40,8 @@ def iter_side_effects(after: KeyedContent, before: KeyedContent) -> Iterator[Phr
         edited, changed = _find_changes(old_own, new_own), _find_changes(was, now)
         if profile == DEFAULT_PROFILE:
             edited_for_all = edited
-        # A list in a profile's document replaces the whole default list, and an alias shares its anchor's
-        # value.
+        # A value can change without being edited: a list in a profile's document replaces the whole
+        # default list, and an alias shares its anchor's value.
         nodes: dict[Node, Path] = {}
         for path in changed:
             name, node = now.get(path) or was[path]

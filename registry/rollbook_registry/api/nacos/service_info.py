@@ -5,8 +5,8 @@ reaches its protection threshold, every instance is reported as healthy.
 
 Some callers, such as Dubbo and Higress, use every instance in a list regardless of its health. An instance
 that a pod or a sidecar reports as unhealthy is therefore omitted, as long as a healthy instance remains. The
-list is never emptied in this way, because some clients ignore an empty list. For the same
-reason, they receive a placeholder if all instances are offline.
+list is never emptied in this way, because some clients ignore an empty list. If all instances are offline,
+those clients receive a placeholder instead.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ CACHE_MILLIS: Final = 10_000
 
 GRPC_IGNORES_EMPTY: Final = (GO_USER_AGENT, PYTHON_USER_AGENT)
 HTTP_IGNORES_EMPTY: Final = (GO_USER_AGENT, "Nacos-Java-Client:v1.0.0")
-"""The user agents of the clients that keep their old list. The Node.js client claims to be Java 1.0.0."""
+"""The user agents of the clients that ignore an empty list. The Node.js client claims to be Java 1.0.0."""
 
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -119,7 +119,7 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     def select_instances(self, instances: Iterable[Instance]) -> list[Instance]:
         clusters, healthy_only = service_names.parse_cluster_filter(self.clusters), self.healthy_only
         if DEFAULT_CLUSTER in clusters:
-            # Kitex and Kratos always ask for DEFAULT, so include the pods that have chosen no other cluster.
+            # Kitex and Kratos default to this instance cluster, so include the pods that have not chosen one.
             instances = (
                 msgspec.structs.replace(i, cluster=DEFAULT_CLUSTER)
                 if FROM_ZONE_KEY in i.metadata and i.cluster not in clusters

@@ -50,7 +50,7 @@ class CallerCount(NamedTuple):
 class ClientSubscription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A service that a client subscribes to, and the delivery state.
 
-    Only UDP sets ``split_support``, and ``is_private``, which means that the client receives a private list.
+    ``is_private`` means that the list is private. Only UDP subscriptions set it and ``split_support``.
     """
 
     service: ServiceKey

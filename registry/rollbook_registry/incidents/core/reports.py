@@ -65,7 +65,7 @@ class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         cleared_at: The latest start of a container that then became ready, or 0 if none is known.
         untested: The revisions that are newer than the last one with such a container.
-        never_ran: Whether all of the failing pods, or else all of the pods, have never run.
+        never_ran: Whether no failing pod has ever run. If no pod is failing, this applies to all pods.
         pods: The UIDs of a few current pods, and of the pods that failed most recently.
     """
 
@@ -82,9 +82,8 @@ class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):
 class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A rollout, or the start of a failure.
 
-    ``working_revision`` is the last cleared revision before it, with which a container last started at
-    ``cleared_at``. ``managed_by`` and ``helm_release`` describe the first rollout that replaced that
-    revision.
+    ``working_revision`` is the last cleared revision before the event, and ``cleared_at`` is when a container
+    last started with it. ``managed_by`` and ``helm_release`` describe the first rollout that replaced it.
     """
 
     at: float

@@ -1,7 +1,7 @@
 """Finds suspects in the histories of configurations and workloads, and ranks them.
 
 A change is *cleared* once a container of the service has started with it and become ready. Many settings are
-read only at startup, so an uncleared change remains a suspect however old it is.
+read only at startup, so a change that is known to be *untested* remains a suspect however old it is.
 """
 
 from __future__ import annotations

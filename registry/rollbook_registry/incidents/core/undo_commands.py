@@ -34,7 +34,8 @@ def make_undo_command(rollout: WorkloadEvent, pods: Sequence[FailingPod]) -> str
         return ""
     commands = [_make_helm_command(rollout)] if rollout.helm_release else []
     if not rollout.managed_by:
-        # After a change with kubectl, Helm takes its own fields back, and the undo removes any added fields.
+        # If someone has changed a Helm release with kubectl, two commands are needed: the forced rollback
+        # restores Helm's fields, and the undo removes any fields that were added.
         commands = [f"{each} --force-conflicts" for each in commands]
         resource, field = _REVISION_NUMBERS[kind]
         number = _kubectl(

@@ -48,7 +48,7 @@ _MAX_REVISIONS: Final = 10
 _RESOLUTION: Final = 1.0
 """Kubernetes truncates times to seconds. Rounding them up keeps an effect from appearing before its cause."""
 _PROBATION: Final = 60.0
-"""Seconds that a container without a probe must run before its start counts. It is ready immediately."""
+"""A container without a probe is ready immediately, so it must run this many seconds to prove its start."""
 _MAX_RECREATE_GAP: Final = 30.0
 """Seconds without pods after which a workload is considered to have been scaled to zero."""
 
@@ -57,7 +57,7 @@ _MAX_RECREATE_GAP: Final = 30.0
 class _Revision:
     """A revision of a workload. ``sample`` is one of its pods.
 
-    Its first pod was created ``at`` a time when the workload's latest successful start was at ``cleared_at``.
+    ``at`` is when its first pod was created. ``cleared_at`` is the last successful start before that time.
     """
 
     sample: PodDetails

@@ -65,7 +65,7 @@ def _list_own_addresses(source: str, *reported: str) -> tuple[str, ...]:
 
 
 def identify_caller(source: str, *reported: str) -> Machine:
-    """Identify a caller. If it reports no usable address, it may be connecting from its own."""
+    """Identify a caller's machine. If the caller reports no usable address, use its source address."""
     source = unmap_ipv4(source)
     return Machine(source, _list_own_addresses(source, *reported) or _list_own_addresses(source, source))
 
@@ -111,8 +111,9 @@ class SharedNetworks:
         location = next(iter(addresses), source) if is_name else entry.ip
         if not self.is_outside(namespace, location):
             return None
-        # A virtual address is safe if the source is the machine's own. Otherwise, the source may be a NAT, so
-        # use that address only if the machine has no other.
+        # Many machines have the same virtual address, such as 192.168.56.1. That is harmless if the client
+        # connects from one of its own addresses. Otherwise, the source may be a NAT, so keep a virtual
+        # address only if the machine has no other address and the source is not evidently a forwarder.
         real = tuple(ip for ip in addresses if not _VIRTUAL_ADAPTER.fullmatch(ip))
         if source not in addresses and (real or self._is_forwarder(namespace, source)):
             addresses = real

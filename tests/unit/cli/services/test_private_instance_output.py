@@ -68,7 +68,7 @@ async def test_doctor_names_a_laptop_whose_home_network_is_listed(registry, run)
         assert "@@orders at 10.0.0.7 (from 127.0.0.1)" in await run_doctor(registry, run)
 
 
-async def test_doctor_does_not_warn_about_the_own_gateway_of_a_laptop(registry, run):
+async def test_doctor_does_not_warn_about_a_gateway_on_the_same_laptop(registry, run):
     registry.core.complete_initial_sync()
     spring = {"preserved.register.source": "SPRING_CLOUD"}
     async with (

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 PAGE = "/console/services/prod/DEFAULT_GROUP/orders"
 ROLLOUT, CONFIG = "deployment/orders", "orders.yml"
-# Kubernetes truncates times to seconds, so a pod must be dated ahead to follow a change that was just made.
+# Kubernetes truncates times to seconds, so a pod needs a future time to appear newer than a recent change.
 LATER = -2
 
 
