@@ -32,6 +32,7 @@ from rollbook.model.configs import (
     make_precondition,
 )
 from rollbook.net.http_client import config_url_path
+from rollbook_cli.configs.content import warn_of_syntax_error
 from rollbook_cli.configs.kept_clients import format_stop_command, make_key
 from rollbook_cli.connection.api_client import RefusedError, UnreachableError
 from rollbook_common.configs.syntax import describe_breakage
@@ -112,6 +113,8 @@ class RolloutRelease:
         if syntax_error := describe_breakage(self.data_id, regular.type, self.text, b""):
             previous = await self._api.fetch_text(f"{self._path}/history/{regular.version}")
             syntax_error = describe_breakage(self.data_id, regular.type, self.text, previous.body)
+        if not syntax_error and not is_unchanged:
+            warn_of_syntax_error(self.data_id, self.text, regular.type)
         change = StagedChange(self.text, b"", find_precedent(self.md5, history), syntax_error, regular.type)
         beta, stop_first = await self._fetch_beta(), f"stop it first with `{self.stop_command}`"
         if beta is not None and beta.version.md5 != self.md5:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _CHANGED_NUMBER: Final = re.compile(r"0[0-7]+|\+\d+|\d+[eE]\d+|[1-9]\d*(?::[0-5]?\d)+|[1-9]\d*\.\d*[1-9]0")
 """Matches numbers such as ``000415``, ``+86138``, ``12e3``, ``12:30``, and ``1.10``."""
 _COMMENT_AS_VALUE: Final = re.compile(r" #[!-~]++$", re.MULTILINE)
-_LIKE_AN_ENTRY: Final = re.compile(r"[^\W\d][\w.-]*+ ?(?:[=\uff1a]|:(?!\S*//))")
+_LIKE_AN_ENTRY: Final = re.compile(r"(?!classpath|file:|jdbc:)[^\W\d][\w.-]*+ ?(?:[=\uff1a]|:(?!\S*//))")
 """Matches ``port:8081``, ``port=8081``, and a full-width colon, but not a URL."""
 _OPENS_BLOCK: Final = re.compile(r"[ \t]*+:(?:[ \t]*+(?:#.*+)?\n)++ *+")
 _ESCAPE: Final = re.compile(r"\\(?:[tnrfu\W]|(?P<unknown>\w))")
@@ -35,8 +35,9 @@ def find_misread_yaml(text: str) -> Iterator[Finding]:
         if not isinstance(event, yaml.ScalarEvent) or event.style:
             continue
         offset = get_offset(event)
-        if _LIKE_AN_ENTRY.match(event.value) and _OPENS_BLOCK.fullmatch(
-            text, previous.end_mark.index, offset
+        is_document = isinstance(previous, yaml.DocumentStartEvent)
+        if _LIKE_AN_ENTRY.match(event.value) and (
+            is_document or _OPENS_BLOCK.fullmatch(text, previous.end_mark.index, offset)
         ):
             advice = 'the line is read as a string instead of a key; write ": " after the key, or add quotes'
             yield make_finding(text, offset, advice)

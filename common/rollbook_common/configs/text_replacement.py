@@ -12,7 +12,7 @@ from rollbook_common.configs.keys.model import KeyedContent, extend_name
 from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES, LIST, Node
 from rollbook_common.configs.keys.text_edits import GARBLED_IN_PROPERTIES, NON_ASCII
-from rollbook_common.configs.syntax import check_syntax
+from rollbook_common.configs.syntax import check_syntax, find_publish_warnings
 
 # A dot between digits is part of the number, as in 0.5 or 10.0.0.1.
 _STARTS_IN_NUMBER: Final = re.compile(rb"(?<=\d)\d|(?<=\d\.)\d")
@@ -56,7 +56,12 @@ class Replacement(NamedTuple):
         """Point out a match inside a word, and any side effects. These do not prevent publishing."""
         line = self._find_line(before, _STARTS_IN_WORD, _ENDS_IN_WORD)
         in_word = Phrase("the match on line %(line)s begins or ends inside a word or a name", line=line)
-        return [in_word] * bool(line) + list_override_warnings(before, after, config_type)
+        notices = [in_word] if line else []
+        old, new = (find_publish_warnings("", each.decode(), config_type) for each in (before, after))
+        known = {finding.line for finding in old}
+        if len(new) > len(old):
+            notices += [Phrase("%(finding)s", finding=str(each)) for each in new if each.line not in known]
+        return notices + list_override_warnings(before, after, config_type)
 
     def _find_line(self, content: bytes, at_start: re.Pattern[bytes], at_end: re.Pattern[bytes]) -> int:
         """Return the line of the first occurrence that matches ``at_start`` or ``at_end``, or 0."""

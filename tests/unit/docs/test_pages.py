@@ -250,6 +250,11 @@ def test_yaml_blocks_are_valid_manifests_or_chart_values(block):
                 *pod_annotations.KNOWN_ANNOTATIONS,
                 *extra_services,
             }
+        elif "services" in item:  # a Compose file
+            mounted = {
+                each.partition(":")[0] for service in item["services"].values() for each in service["volumes"]
+            }
+            assert mounted == item["volumes"].keys()
         elif not any(key.startswith(("scrape_configs", "spring.")) for key in item):
             check_values(item)
 

@@ -184,6 +184,8 @@ def set_value(target: KeyedContent, name: str, value: str, profile: str = DEFAUL
         if existing is None and is_item:
             raise Problem("bad_value", f"{pair.name or 'the content'} has no list item {format_name([part])}")
         pair = pair.make_child(Key(part, None if existing else Node(MAPPING, 0, 0)), existing)
+    if pair.target is not None and pair.target.is_list and pair.target.scalar is None:
+        raise Problem("bad_value", f"{name} is a {LIST}; name one of its values instead")
     if pair.target is not None and pair.target.collection is not None:
         raise Problem(
             "bad_value", f"{name} is a {pair.target.collection.kind}; name one of its values instead"

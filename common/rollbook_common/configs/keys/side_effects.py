@@ -66,17 +66,9 @@ def _follow_placeholders(
         for found in _find_placeholders(node):
             target = tuple(map(relax_part, split_name(found[1])))
             users.setdefault(target, []).append(path)
-            is_missing = found[2] == "}" and target not in now and target not in elsewhere
-            if is_missing and target[0] != "random" and (target in was or found[1] not in known):
-                is_secret = found[0] not in content.mask(node.start, node.end)
-                yield Phrase(
-                    "%(key)s refers to %(missing)s, which this configuration does not define; Spring cannot "
-                    "start unless it is defined elsewhere",
-                    key=name,
-                    missing=MASK.decode()
-                    if is_secret and content.has_secret(node.start, node.end)
-                    else found[1],
-                )
+            is_missing = target not in now and target not in elsewhere and target[0] != "random"
+            if is_missing and (target in was or found[1] not in known):
+                yield from _describe_missing_key(content, name, node, found)
     pending, seen = list(changed), set(changed)
     for path in pending:
         for user in users.get(path, ()):
@@ -88,6 +80,29 @@ def _follow_placeholders(
                     key=now[user][0],
                     other=(now.get(path) or was[path])[0],
                 )
+
+
+def _describe_missing_key(
+    content: KeyedContent, key: str, node: Node, found: re.Match[str]
+) -> Iterator[Phrase]:
+    is_secret = found[0] not in content.mask(node.start, node.end) and content.has_secret(
+        node.start, node.end
+    )
+    missing = MASK.decode() if is_secret else found[1]
+    if found[2] == "}":
+        yield Phrase(
+            "%(key)s refers to %(missing)s, which this configuration does not define; Spring cannot "
+            "start unless it is defined elsewhere",
+            key=key,
+            missing=missing,
+        )
+    elif not found[1].isupper():  # An environment variable with a default is meant to be optional.
+        yield Phrase(
+            "%(key)s uses its default unless %(missing)s is defined elsewhere, because this configuration "
+            "does not define it",
+            key=key,
+            missing=missing,
+        )
 
 
 def _find_placeholders(node: Node) -> Iterator[re.Match[str]]:

@@ -11,7 +11,7 @@ import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook.parsers.findings import make_depth_error
+from rollbook.parsers.findings import ContentError, make_depth_error
 from rollbook.parsers.properties_parser import read_entries
 from rollbook_common.configs.json_syntax import check_json
 
@@ -88,8 +88,15 @@ def read_properties(text: str, documents: list[Node]) -> Iterator[Node]:
 
 
 def read_json(text: str, documents: list[Node]) -> Iterator[Node]:
-    for _ in check_json(text):
-        pass  # Only the error for invalid syntax matters here, not the warnings.
+    try:
+        for _ in check_json(text):
+            pass  # Only the error for invalid syntax matters here, not the warnings.
+    except ContentError as error:
+        line, column, _ = error.finding
+        if not text.split("\n")[line - 1].startswith(("//", "/*"), column - 1):
+            raise
+        reason = "the keys of JSON with comments cannot be read; edit the text instead"
+        raise ContentError(error.finding._replace(message=reason)) from None
     opened, key = [Node(LIST, 0, 0, children=documents)], None
     for token in _JSON_TOKEN.finditer(text):
         if token[2]:

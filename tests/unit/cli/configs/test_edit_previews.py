@@ -63,6 +63,14 @@ async def test_a_promotion_names_a_placeholder_that_the_target_lacks(run, value,
     assert ("url refers to shop.db-host" in result.stderr) == warns
 
 
+@pytest.mark.parametrize(("name", "warns"), [("redis.host", True), ("REDIS_HOST", False)])
+async def test_a_promotion_says_when_the_default_of_a_placeholder_applies(run, name, warns):
+    await run("put", "test.yaml", input=f"host: ${{{name}:localhost}}\nredis.host: test\n")
+    await run("put", "prod.yaml", input="host: prod\n")
+    result = await run("promote", "prod.yaml", "--from-data-id", "test.yaml", "host")
+    assert (f"host uses its default unless {name}" in result.stderr) == warns
+
+
 async def test_removing_a_key_names_the_placeholders_that_need_it(run):
     await run("put", "test.yaml", input="url: a\n")
     await run("put", "prod.yaml", input="url: ${host}\nhost: db\n")
@@ -114,6 +122,7 @@ async def test_a_warning_does_not_reveal_a_part_of_a_password(run):
         ("# HTTP\n  port=8081", True),
         ("port: 8081", False),
         ("jdbc:mysql://db/shop", False),
+        ("classpath:mapper/*.xml", False),
         ("- port:8081", False),
         ("'port:8081'", False),
     ],
@@ -121,6 +130,27 @@ async def test_a_warning_does_not_reveal_a_part_of_a_password(run):
 async def test_an_entry_without_a_space_after_its_colon_causes_a_warning(run, block, warns):
     result = await run("put", "a.yaml", input=f"server:\n  {block}\nhost: db:5432\n")
     assert ("instead of a key" in result.stderr) == warns
+
+
+@pytest.mark.parametrize("content", ["server:\n  port:8081\n", "server.port=8081\nhost=db\n"])
+async def test_every_command_warns_if_keys_become_a_string(run, content):
+    original = "server:\n  port: 8080\n"
+    await run("put", "a.yml", input=original)
+    assert "instead of a key" in (await run("rollout", "a.yml", "-", input=content, status=1)).stderr
+    assert "instead of a key" in (await run("replace", "port: 8080", "port:8081", "--dry-run")).stderr
+    assert "instead of a key" in (await run("put", "a.yml", input=content)).stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "reason"),
+    [
+        ("a.properties", "a[0]=x\na[1]=y\n", "a is a list"),
+        ("a.json", '{"a": 1 /* b */}', "JSON with comments"),
+    ],
+)
+async def test_a_refusal_names_its_cause(run, name, content, reason):
+    await run("put", name, input=content)
+    assert reason in (await run("set", name, "a", "2", status=1)).stderr
 
 
 @pytest.mark.parametrize("value", ["-1", "-1min", "-0.5", "-Xmn512m"])

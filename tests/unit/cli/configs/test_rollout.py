@@ -404,7 +404,7 @@ async def test_an_incomplete_or_older_client_list_is_rejected(fleet, monkeypatch
 async def test_syntax_errors_need_force(fleet):
     await fleet.add()
     assert (await fleet.roll_out(content="pool: [", fails="--force"))["steps"] == []
-    assert "Warning: app.yaml: " in (await fleet.roll_out("--force", "pool: ["))["progress"]
+    assert "Warning: app.yaml is not valid yaml" in (await fleet.roll_out("--force", "pool: ["))["progress"]
     assert await fleet.read_state() == ("pool: [",)
 
 

@@ -266,7 +266,7 @@ async def test_a_misspelled_strategy_causes_a_warning(registry):
         assert f"Warning: standard input:1: unknown strategy '{strategy}'" in applied.stderr
         assert hint in applied.stderr
         assert hint in (await cli.run("settings", "set", "b", "--strategy", strategy)).stderr
-    assert (await cli.run("settings", "set", "b", "--strategy", "random")).stderr == ""
+    assert "Warning" not in (await cli.run("settings", "set", "b", "--strategy", "random")).stderr
 
 
 async def test_apply_warns_about_the_same_syntax_errors_as_config_put(registry):

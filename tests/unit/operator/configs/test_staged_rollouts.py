@@ -397,7 +397,7 @@ async def test_a_change_during_the_last_step_waits_for_the_pods_to_return(fleet,
 
 async def test_a_new_syntax_error_is_held_back_without_quoting_the_content(fleet, operator):
     operator.apply("secret: [")
-    await operator.wait(fails="app.yaml is not valid yaml at line 1")
+    await operator.wait(fails="app.yaml is not valid yaml: line 1")
     assert (await fleet.read_state(), "secret" in str(operator.events)) == ((OLD,), False)
     for notes, content in [({}, "secret: ["), (STAGED, "still: [")]:
         operator.apply(content, notes)
