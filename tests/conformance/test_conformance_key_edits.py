@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import random
+import re
 import subprocess
 
 import pytest
@@ -76,9 +77,19 @@ def test_spring_reads_the_key_and_the_value_that_were_set(config_type, load):
         key = rng.choice(["m.k", "m.k", "m.new", "m.{}", "n.{}.a", "{}"]).format(make_string(rng) or "x")
         with contextlib.suppress(Problem, UnparsableError):
             if not key.startswith("${"):  # A placeholder stands for the key that it contains.
-                edits.append((before, set_value(KeyedContent(before, config_type), key, value), {key: value}))
+                after = set_value(KeyedContent(before, config_type), key, value)
+                edits.append((before, after, {re.sub(r"\.(?=\[[^\]]+\])", "", key): value}))
     read = load(content for edit in edits for content in edit[:2])
     check([(old, new, read[old] | change, read[new]) for old, new, change in edits if read[old]])
+
+
+def test_a_dot_before_a_bracket_names_the_same_key(config_type, load):
+    names = ["cors[/**].origins", "cors.[/**].origins"]
+    contents = [f"{name}: all\n".encode() for name in names]
+    edits = [set_value(KeyedContent(each, config_type), name, "shop") for each in contents for name in names]
+    read = load(contents + edits)
+    assert [read[each] for each in contents] == [{names[0]: "all"}] * 2
+    assert [(read[each], b"all" in each) for each in edits] == [({names[0]: "shop"}, False)] * 4
 
 
 def test_spring_reads_promoted_keys_as_it_does_in_the_source(config_type, load):

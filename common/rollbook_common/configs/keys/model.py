@@ -50,7 +50,7 @@ MAX_NAME_CHARACTERS: Final = 8_000_000
 _PLATFORM_KEY: Final = "spring.config.activate.on-cloud-platform"
 _ACTIVATION_CLUE: Final = re.compile("profile|platform", re.IGNORECASE)
 _PART: Final = re.compile(r"\[(\d{1,9})\]|\[[^\]]*+\]|[^.\[]++")
-_DOT_BEFORE_BRACKET: Final = re.compile(r"(\[[^\]]*+\])|\.(?=\[)")
+_DOT_BEFORE_BRACKET: Final = re.compile(r"(\[[^\]]*+\])|\.(?=\[[^\]])")
 _PLAIN_IN_BRACKETS: Final = re.compile(r"\[([a-z][a-z0-9]*)\]")
 _INDEX: Final = re.compile(r"\[\d*\]")
 

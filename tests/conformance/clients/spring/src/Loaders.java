@@ -6,6 +6,7 @@ import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import org.springframework.boot.context.properties.source.ConfigurationPropertyName;
 import org.springframework.boot.env.PropertiesPropertySourceLoader;
 import org.springframework.boot.env.YamlPropertySourceLoader;
 import org.springframework.core.env.EnumerablePropertySource;
@@ -34,9 +35,16 @@ public class Loaders {
         Map<String, String> values = new HashMap<>();
         for (var document : loader.load("config", new ByteArrayResource(text.getBytes(StandardCharsets.UTF_8)))) {
             for (String name : ((EnumerablePropertySource<?>) document).getPropertyNames()) {
-                values.put(name, String.valueOf(document.getProperty(name)));
+                values.put(normalize(name), String.valueOf(document.getProperty(name)));
             }
         }
         return values;
+    }
+
+    /** Removes the dots before brackets if Spring's binder considers the result to be the same name. */
+    private static String normalize(String name) {
+        String usual = name.replaceAll("\\.(?=\\[[^\\]]+\\])", "");
+        var original = ConfigurationPropertyName.adapt(name, '.');
+        return ConfigurationPropertyName.adapt(usual, '.').equals(original) ? usual : name;
     }
 }
