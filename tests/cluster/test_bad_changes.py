@@ -167,9 +167,8 @@ def test_a_recreate_rollout_is_blamed_for_the_outage_that_it_starts(stage, on_ca
     (remedy,) = list_remedies(described)  # The pod never ran, so the configuration is not a suspect.
     on_call.follow(remedy)
     stage.wait_for_rollout("orders")
-    assert "(untested)" not in on_call.wait_for(
-        r"State: +healthy.*rolled back to an earlier revision[^\n]*\)\n"
-    )
+    # The new pod clears the configuration as soon as the operator has reported that it is ready.
+    on_call.wait_for(r"^(?!.*\(untested\)).*State: +healthy.*rolled back to an earlier revision")
 
 
 def test_a_helm_release_returns_to_its_last_working_revision_and_can_be_upgraded(

@@ -102,7 +102,7 @@ def make_resource(kind, name, spec):
 
 
 async def exercise_operator(kube, namespace):
-    """Create a node, pods, and custom resources that make the operator use each of its permissions."""
+    """Create the objects that make the operator use each of its permissions."""
     pods = f"/api/v1/namespaces/{namespace}/pods"
     node = f"{namespace[-10:]}-{secrets.token_hex(2)}"
     labels = {"topology.kubernetes.io/zone": "a"}
@@ -124,7 +124,18 @@ async def exercise_operator(kube, namespace):
         path = f"{API_PATH}/namespaces/{namespace}/{kind.value}"
         with contextlib.suppress(KubeError):  # It may exist from a previous round.
             await kube.request("POST", path, body=make_resource(kind, "one", spec))
+    workloads = {
+        kind: f"/apis/apps/v1/namespaces/{namespace}/{kind}"
+        for kind in ("deployments", "statefulsets", "daemonsets")
+    }
+    for kind, path in workloads.items():  # Their pods never start, because the node has no kubelet.
+        spec = make_pod(kind, nodeName=node, tolerations=[{"operator": "Exists"}])["spec"]
+        template = {"metadata": {"labels": {kind: node}, "annotations": ANNOTATIONS}, "spec": spec}
+        body = {"selector": {"matchLabels": {kind: node}}, "template": template}
+        await kube.request("POST", path, body={"metadata": {"name": f"w{node}"}, "spec": body})
     await asyncio.sleep(1)  # Give the operator time to process the pods.
+    for path in workloads.values():
+        await kube.request("DELETE", f"{path}/w{node}")
     for name in ("good", "bad"):
         await kube.request("DELETE", f"{pods}/{name}", params={"gracePeriodSeconds": "0"})
     await kube.request("DELETE", f"/api/v1/nodes/{node}")

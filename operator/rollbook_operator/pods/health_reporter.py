@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import structlog
 
 from rollbook_common.api.failures import UNKNOWN_MANAGER
+from rollbook_common.kubernetes.kubernetes_api import KubeError
+from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_operator import retry
 from rollbook_operator.core.pod_details import read_pod_health
 from rollbook_operator.core.pod_workloads import Manager, find_manager, make_workload_path
@@ -40,6 +43,7 @@ class HealthReporter:
         self._lookups: dict[tuple[str, str], tuple[asyncio.Task[None], set[str]]] = {}
         """The lookup that is in flight for each workload and revision, and the pods that wait for it."""
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
+        self._throttle = LogThrottle(time.monotonic)
 
     def describe_pod(self, pod: Mapping[str, Any], default_namespace: str) -> PodHealth:
         uid = pod["metadata"]["uid"]
@@ -70,7 +74,11 @@ class HealthReporter:
             async with self._slots:
                 manager = find_manager(await self._cluster.get_metadata(key[0]))
         except retry.API_ERRORS as error:  # The next change to the pod repeats the lookup.
-            log.debug("workload_unknown", path=key[0], error=str(error) or repr(error))
+            is_deleted = isinstance(error, KubeError) and error.status == HTTPStatus.NOT_FOUND
+            resource = key[0].split("/")[-2]
+            if not is_deleted and self._throttle.should_log(resource):
+                detail = "cannot read the workload, so no command to undo its rollout will be suggested"
+                log.warning("workload_not_read", detail=detail, path=key[0], error=str(error) or repr(error))
             return
         finally:
             _, uids = self._lookups.pop(key)

@@ -6,6 +6,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from structlog.testing import capture_logs
 from tests.support.registry.workloads import make_pod
 
 from rollbook_common.kubernetes.kubernetes_api import KubeError
@@ -78,3 +79,16 @@ async def test_the_starting_pods_of_a_revision_share_a_lookup_that_delays_no_rep
     assert [each.details.helm_release for each in sent.values()] == ["apps/shop"] * 2 * is_permitted
     assert reporter.describe_pod(pods[0], "prod").details.helm_release == "apps/shop" * is_permitted
     reporter.cancel_lookups()
+
+
+@pytest.mark.parametrize(("status", "warnings"), [(403, 1), (404, 0)])
+async def test_a_missing_permission_is_logged_once_and_a_deleted_workload_is_not(status, warnings):
+    async def get_metadata(_):
+        raise KubeError(status, "Failure", "no")
+
+    reporter = HealthReporter(SimpleNamespace(get_metadata=get_metadata), dict)
+    with capture_logs() as logs:
+        for name in ("orders", "mail"):
+            reporter.describe_pod(make_pod(name, state="starting"), "prod")
+        await asyncio.gather(*(task for task, _ in reporter._lookups.values()))
+    assert [each["event"] for each in logs] == ["workload_not_read"] * warnings
