@@ -50,7 +50,7 @@ def test_a_small_churn_run_completes_and_reports_that_memory_is_still_growing(tm
         pytest.skip(str(reason))
     status, found = run_soak(tmp_path, "--churn", "--scale", "0.02")
     failed = {promise for promise, kept in found["promises"].items() if not kept}
-    assert {promise for promise in failed if not promise.endswith("levels off")} == set(), found
-    # This run uses too few names to fill the sidecar's caches.
-    assert "the sidecar's memory levels off" in failed
+    # This run uses too few names to fill the caches, so it must detect their growth.
+    assert {each for each in failed if not each.endswith(("levels off", "leaks no memory"))} == set(), found
+    assert {"the sidecar's memory levels off", "the registry leaks no memory"} <= failed
     assert status == 1
