@@ -7,15 +7,15 @@ installs its own release.
 from __future__ import annotations
 
 import contextlib
-import re
 
 import pytest
 from tests.support.network.certificates import Authority
+from tests.support.programs.doc_examples import blocks
 
 from scenes import etcd
 from scenes.java_pods import dubbo_consumers, dubbo_provider, java_files, under_load
 from scenes.production import production_release
-from scenes.release import CHART, RELEASE_NAMESPACE, ROOT, installed
+from scenes.release import CHART, RELEASE_NAMESPACE, installed
 from scenes.stage import Stage, wait_until
 from scenes.volumes import volumes
 
@@ -59,7 +59,11 @@ def test_dubbo_calls_follow_a_readiness_failure_rolling_updates_and_a_scale_down
 def test_dubbo_starts_without_a_restart_in_the_public_namespace_with_the_documented_values(
     files, cluster, images, kubectl, helm, namespace, tmp_path
 ):
-    example = re.search(r"```yaml\n(.*?)```", (ROOT / "docs/guides/dubbo.md").read_text(), re.DOTALL)[1]
+    (example,) = [
+        each.text
+        for each in blocks("docs/guides/nacos-applications.md")
+        if "replacedNacosServers:" in each.text
+    ]
     values = tmp_path / "values.yaml"
     values.write_text(example.replace("shop=", f"{namespace}="))
     properties = {"dubbo.registry.address": "nacos://nacos.infra.svc:8848"}
