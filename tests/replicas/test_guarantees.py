@@ -46,7 +46,6 @@ class Faults:
     async def one_replica_loses_etcd(self, victim: int, *others: int) -> None:
         credentials = await asyncio.gather(*map(self.clients.grant, REVOCATIONS))
         async with self.clients.watch(victim, *others) as watcher:
-            assert watcher.replicas == [victim]
             out_since = await self._cut_off(victim, others[0], credentials)
             await self._sample(credentials, victim, *others)
             await asyncio.sleep(HOLD)

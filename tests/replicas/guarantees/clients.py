@@ -158,7 +158,7 @@ class Clients:
 
     @contextlib.asynccontextmanager
     async def watch(self, *replicas: int) -> AsyncIterator[Watcher]:
-        """Watch all configurations with an SDK client that tries the given replicas in order."""
+        """Watch all configurations with an SDK client that starts on the first of the given replicas."""
         name = f"watcher {next(self._numbers)}"
         values = {
             key: self.history.deliveries.setdefault(f"{name} of {key}", []) for key in (*CONTENDED, MARKER)
@@ -174,11 +174,16 @@ class Clients:
                     delivered.append(event.new.text)
 
         addresses = [self._fleet.sessions[replica] for replica in replicas]
-        client = Client(*addresses, token=lambda: f"{ADMINISTRATOR}:{PASSWORD}", rng=_KeepOrder())
+        token = f"{ADMINISTRATOR}:{PASSWORD}"
+        # A replica rejects sessions for a few seconds after it has redirected them, even if it is ready.
+        async with asyncio.timeout(TIMEOUT), Client(addresses[0], token=lambda: token) as probe:
+            await probe.wait_connected()
+        client = Client(*addresses, token=lambda: token, rng=_KeepOrder())
         client.listen(record)
         async with client, contextlib.AsyncExitStack() as stack:
             for key in values:
                 await stack.enter_async_context(client.config(key))
+            assert watcher.replicas == [replicas[0]]
             yield watcher
 
     # --- credentials ---
