@@ -211,9 +211,10 @@ async def test_10000_idle_connections_do_not_slow_lookups_or_leak_memory(launch,
     print(f"\nRSS in MiB: empty {empty:.1f}, then (full, after) {sizes}, {count} connections")
     per_connection = (sizes[0][0] - empty) * 1024 / count
     assert per_connection < 20, "KiB"
-    # The allocator returns some memory to the system and reuses the rest for the next connections.
-    assert sizes[0][1] < empty + 0.8 * (sizes[0][0] - empty)
-    assert sizes[1][0] < sizes[0][0] * 1.05
+    # The amount that the allocator returns to the system varies, so compare the peaks of the two floods.
+    # Leaking each connection's object would raise the second peak by about 0.6 KiB per connection.
+    leaked_per_connection = (sizes[1][0] - sizes[0][0]) * 1024 / count
+    assert leaked_per_connection < 0.3, "KiB"
     assert registry.logged_errors() == []
 
 
