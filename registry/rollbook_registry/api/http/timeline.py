@@ -71,8 +71,8 @@ def _parse_kind(text: str) -> str:
 
 KIND: Final = RouteParameter(
     name="kind",
-    description="Selects one kind of entry.",
-    schema={"type": "string", "enum": list(KINDS)},
+    description="Selects one kind of entry. An empty value selects all kinds.",
+    schema={"type": "string", "enum": [*KINDS, ""]},
     parse_value=_parse_kind,
     default="",
 )

@@ -6,6 +6,7 @@ import re
 
 import msgspec
 import pytest
+from jsonschema import Draft202012Validator
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from rollbook.errors import HTTP_STATUS_BY_CODE
@@ -68,6 +69,18 @@ async def test_path_parameters_are_described(description):
     for path, method, operation in operations(description):
         named = {p["name"] for p in operation.get("parameters", ()) if p["in"] == "path"}
         assert named == set(re.findall(r"{(\w+)}", path)), (method, path)
+
+
+async def test_an_empty_query_parameter_is_rejected_unless_its_schema_allows_it(registry, description):
+    urls = [
+        f"{re.sub(r'{[^}]+}', 'orders', path.replace('{key}', '10.0.0.1:80'))}?{parameter['name']}="
+        for path, method, operation in operations(description)
+        for parameter in operation.get("parameters", ())
+        if (method, parameter["in"]) == ("get", "query")
+        and not Draft202012Validator(parameter["schema"]).is_valid("")
+    ]
+    assert "/timeline?limit=" in urls
+    assert [url for url in urls if (await registry.request("GET", url))[0] != 400] == []
 
 
 async def test_operations_have_summaries_and_unique_ids(description):
