@@ -37,7 +37,7 @@ LONG_POLL_SECONDS = 30
 REPLICA_TIMEOUT = 2
 """Timeout in seconds for a registry whose address came from a peer or sidecar and may be unreachable."""
 
-_PLACEHOLDER_TOKEN = "AUTH_DISABLED"  # noqa: S105  # what a login returns while logins are off
+_PLACEHOLDER_TOKEN = "AUTH_DISABLED"  # noqa: S105  # replaces a failed login that was optional
 
 _UNAVAILABLE_STATUSES = (502, 503, 504)
 
@@ -181,7 +181,7 @@ class ApiClient(HttpClient):
             if error.code != "unauthenticated":
                 return ""
             if is_placeholder:
-                return "password logins are off (--nacos-auth); use --token-file with a service account token"
+                return "incorrect username or password, or the user does not exist yet"
             return "the registry accepts this login only on the Nacos API; upgrade it or use --token-file"
         if found.client == username or is_placeholder:
             return ""

@@ -140,6 +140,7 @@ class RegistryComponents:
             clock=time.monotonic,
             random=secrets.token_bytes,
             login_required=settings.needs_login,
+            accepts_users=settings.accepts_users,
             ttl=settings.nacos_token_ttl,
             max_failures=settings.nacos_login_failures,
             has_configs=lambda: self.configs.catalog.stored_bytes > 0,

@@ -1,7 +1,7 @@
-"""Creates the first administrator of a registry that has no users.
+"""Creates the first administrator of a registry.
 
 The password comes from ``--nacos-admin-password-file``. Without that file, the first client to ask can claim
-the account, unless that would give it access to existing configurations.
+the account, unless users or configurations already exist.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class FirstAdministrator:
         login_required: bool,
         has_configs: Callable[[], bool],
         has_no_users: Callable[[], bool],
+        lacks_administrator: Callable[[], bool],
         create_first_user: Callable[[str, str], Awaitable[None]],
         set_password: Callable[[str, bytes], Awaitable[None]],
     ) -> None:
@@ -49,18 +50,23 @@ class FirstAdministrator:
         self._login_required = login_required
         self._has_configs = has_configs
         self._has_no_users = has_no_users
+        self._lacks_administrator = lacks_administrator
         self._create_first_user = create_first_user
         self._set_password = set_password
         self.has_password_file = False
         """Whether the account is reserved for the password file, which may still be waiting for the store."""
 
     async def apply_password_file(self, password_file: Path | None) -> None:
-        if password_file is not None and self._has_no_users():
+        if password_file is not None and self._lacks_administrator():
             try:
                 password = await asyncio.to_thread(read_password_file, password_file)
                 await self._create_first_user(FIRST_ADMINISTRATOR, password)
             except (OSError, ValueError, Problem) as error:
-                if isinstance(error, Problem) and error.code == "conflict" and not self._has_no_users():
+                if (
+                    isinstance(error, Problem)
+                    and error.code == "conflict"
+                    and not self._lacks_administrator()
+                ):
                     return  # another replica created the user first, from the same file
                 # Prefer strerror, because str(error) would repeat the path.
                 text = getattr(error, "strerror", None) or str(error)
@@ -81,9 +87,9 @@ class FirstAdministrator:
                     f"administrator named {FIRST_ADMINISTRATOR!r}"
                 ),
                 remedy=(
-                    "if you changed the password on purpose, remove the setting (chart value "
-                    "registry.nacos.adminPassword.existingSecret); if you do not recognize the existing "
-                    "users, another client claimed the account, so reset it (see docs/guides/passwords.md)"
+                    "if you changed the password on purpose, no action is needed; if you do not know the "
+                    "password or do not recognize the existing users, run `rollbook-records reset-password` "
+                    "(see docs/guides/passwords.md)"
                 ),
             )
         if self._login_required and self._has_no_users():

@@ -6,6 +6,7 @@ is in `core.login_tokens`, and password verification and rate limiting are in `p
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections import OrderedDict
 from functools import partial
@@ -60,7 +61,7 @@ SIGNING_KEY_BYTES: Final = 32
 TOKEN_CACHE_SIZE: Final = 20_000
 
 PLACEHOLDER_TOKEN: Final = "AUTH_DISABLED"  # noqa: S105  # a placeholder, not a secret
-"""Returned by every login while authentication is off, so that clients with a password keep working."""
+"""Returned instead of an error while logins are optional, so that clients with any password keep working."""
 
 
 class LoginResult(NamedTuple):
@@ -83,6 +84,7 @@ class LoginService:
         clock: Callable[[], float],
         random: Callable[[int], bytes],
         login_required: bool,
+        accepts_users: bool,
         ttl: float,
         max_failures: int,
         has_configs: Callable[[], bool] = lambda: False,
@@ -91,6 +93,7 @@ class LoginService:
         external_series: str = "",
     ) -> None:
         self.login_required = login_required
+        self._accepts_users = accepts_users
         self.external_series = external_series
         """A digest of the single sign-on settings, if any. Changing it revokes single sign-on tokens."""
         self._records = records
@@ -119,6 +122,7 @@ class LoginService:
             self.password_checker,
             random=random,
             login_required=login_required,
+            accepts_users=accepts_users,
             has_configs=has_configs,
         )
 
@@ -129,9 +133,18 @@ class LoginService:
 
         Outside the console, ``token_ttl`` tells the client when to log in again, which can be long before the
         token expires.
+
+        While logins are optional, a correct password still yields a real token. The client therefore keeps
+        working at the moment when logins become required.
         """
-        if not self.login_required:
-            return LoginResult(PLACEHOLDER_TOKEN, PLACEHOLDER_TTL, global_admin=False, username=username)
+        if self.login_required:
+            return await self._exchange_password(username, password, peer, session)
+        if username in self._records.users:
+            with contextlib.suppress(Problem):
+                return await self._exchange_password(username, password, peer, session)
+        return LoginResult(PLACEHOLDER_TOKEN, PLACEHOLDER_TTL, global_admin=False, username=username)
+
+    async def _exchange_password(self, username: str, password: str, peer: str, session: str) -> LoginResult:
         # If the password changes during the check, the token carries the old series and is therefore invalid.
         identity = await self.verify_password(username, password, peer=peer)
         login = await self.issue_token(identity, ttl=self._ttl, session=session)
@@ -246,7 +259,7 @@ class LoginService:
         return identity
 
     def _check_logins_enabled(self) -> None:
-        if not self.login_required:
+        if not self._accepts_users:
             raise Problem(
                 "unauthenticated",
                 "this registry does not accept users, because password logins are off (--nacos-auth)",

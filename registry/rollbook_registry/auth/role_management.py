@@ -37,14 +37,14 @@ log = structlog.get_logger("rollbook.roles")
 
 class RoleService:
     def __init__(self, settings: AuthSettings, records: AuthRecords, record_service: RecordService) -> None:
-        self._has_logins = settings.needs_login
+        self._accepts_users = settings.accepts_users
         self._has_service_accounts = settings.needs_identity and settings.auth != "users"
         self._records = records
         self._record_service = record_service
 
     def check_can_manage_roles(self, identity: ClientIdentity) -> None:
         """Raise a 401 or 403 `Problem` if access is denied, or 409 if authentication is off."""
-        if not self._has_logins and not self._has_service_accounts:
+        if not self._accepts_users:
             raise Problem(
                 "conflict",
                 Phrase("roles have no effect while authentication is off (--auth none)"),
@@ -123,8 +123,6 @@ class RoleService:
                 field="role",
             )
         known = before or RoleRecord()
-        if role.users != known.users and not self._has_logins:
-            raise _make_no_effect_error("users", Phrase("password authentication is off (see --nacos-auth)"))
         for field in ("service_accounts", "kubernetes_namespaces"):
             if getattr(role, field) != getattr(known, field) and not self._has_service_accounts:
                 raise _make_no_effect_error(

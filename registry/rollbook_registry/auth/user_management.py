@@ -52,9 +52,10 @@ class UserService:
         *,
         random: Callable[[int], bytes],
         login_required: bool,
+        accepts_users: bool,
         has_configs: Callable[[], bool],
     ) -> None:
-        self.login_required = login_required
+        self.accepts_users = accepts_users
         self._records = records
         self._record_service = record_service
         self._password_checker = password_checker
@@ -67,6 +68,7 @@ class UserService:
             login_required=login_required,
             has_configs=has_configs,
             has_no_users=self.has_no_users,
+            lacks_administrator=self._lacks_administrator,
             create_first_user=lambda name, password: self._run_user_change(
                 lambda: self._create_first_user(name, password)
             ),
@@ -76,7 +78,7 @@ class UserService:
         )
 
     async def prepare_first_administrator(self, password_file: Path | None = None) -> None:
-        """Create the first administrator from a password file, if there are no users.
+        """Create the first administrator from a password file, if there is no administrator.
 
         If the store is unavailable, this is deferred until it becomes available.
         """
@@ -148,19 +150,27 @@ class UserService:
         permissions.check_has_administrators(identity, "users")
 
     def _check_can_have_users(self) -> None:
-        if not self.login_required:
+        if not self.accepts_users:
             raise Problem(
                 "conflict",
                 Phrase("cannot manage users while password authentication is off"),
                 field="--auth",
-                accepted="users, unless --nacos-auth is true",
+                accepted="kubernetes or users, unless --nacos-auth is true",
             )
 
     def has_no_users(self) -> bool:
+        return not self._records.users and self._lacks_administrator()
+
+    def _lacks_administrator(self) -> bool:
+        """Return whether the first administrator is yet to be created.
+
+        Ordinary users can exist before that, because the operator can create them while logins are optional.
+        """
+        users = self._records.users
+        if FIRST_ADMINISTRATOR in users or any(user.admin for user in users.values()):
+            return False
         # Count unreadable user records too, so that they cannot be overwritten by a new first administrator.
-        return not self._records.users and not any(
-            key.startswith("user/") for key in self._record_service.unreadable_keys
-        )
+        return not any(key.startswith("user/") for key in self._record_service.unreadable_keys)
 
     def has_user(self, username: str) -> bool:
         self._record_service.check_records_known()
@@ -173,7 +183,7 @@ class UserService:
     # --- user changes, serialized by a lock ----------------------------------------------------------------
 
     async def _create_first_user(self, username: str, password: str) -> None:
-        if not self.has_no_users():
+        if not self._lacks_administrator():
             raise Problem(
                 "conflict",
                 Phrase("users already exist; ask an administrator to create an account"),

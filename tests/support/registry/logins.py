@@ -44,7 +44,13 @@ class LoginHarness:
             wall=lambda: self.wall,
             clock=lambda: self.clock,
             random=random.randbytes,
-            **{"login_required": True, "ttl": 18000.0, "max_failures": 10} | options,
+            **{
+                "login_required": True,
+                "accepts_users": options.get("login_required", True),
+                "ttl": 18000.0,
+                "max_failures": 10,
+            }
+            | options,
         )
 
     async def open(self, password_file: Path | None = None) -> LoginService:

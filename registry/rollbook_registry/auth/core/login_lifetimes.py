@@ -19,10 +19,11 @@ POD_LOGIN_TTL: Final = 18000
 """The ``tokenTtl`` for a client that its relay has already identified. The value is the Nacos default."""
 
 PLACEHOLDER_TTL: Final = 11
-"""The ``tokenTtl`` of the placeholder token that every login returns while authentication is off.
+"""The ``tokenTtl`` of the placeholder token, which replaces a failed login while logins are optional.
 
-Most Nacos SDKs ignore a 403 and log in again only when ``tokenTtl`` runs out, so this is how long they are
-locked out after logins are turned on. With 10 or less, the Python SDKs would log in before every request.
+Most Nacos SDKs ignore a 403 and log in again only when ``tokenTtl`` runs out, so this is how long they take
+to notice that their user has been created. With 10 or less, the Python SDKs would log in before every
+request.
 """
 
 UNPROVEN_KEY_TTL: Final = 30

@@ -70,7 +70,7 @@ class AuthSettings(SettingsGroup):
     nacos_auth: bool = setting(
         default=False,
         help="Whether Nacos clients must log in. If false, they can modify instances anonymously, except "
-        "for instances that belong to a pod.",
+        "for instances that belong to a pod. With --auth kubernetes, users can log in either way.",
         danger="If false, any client can register and modify instances that do not belong to a pod. Even if "
         "true, the native API still allows this under --auth none. Use --auth users to require a login for "
         "both APIs.",
@@ -107,8 +107,8 @@ class AuthSettings(SettingsGroup):
     nacos_admin_password_file: Path | None = setting(
         None,
         "File with the initial password for the administrator 'nacos', who is created at startup if no "
-        "users exist. Once users exist, the file has no effect, except that the registry logs a warning if "
-        "the administrator's password differs from it.",
+        "administrator exists. After that, the file has no effect, except that the registry logs a warning "
+        "if the administrator's password differs from it.",
         danger="If you enable --nacos-auth without this file, the first client to call POST "
         "/nacos/v1/auth/users/admin creates the administrator and chooses the password.",
     )
@@ -159,6 +159,11 @@ class AuthSettings(SettingsGroup):
     @property
     def needs_login(self) -> bool:
         return self.nacos_auth or self.auth == "users"
+
+    @property
+    def accepts_users(self) -> bool:
+        """Whether users can exist and log in, which lets clients get ready before logins are required."""
+        return self.needs_login or self.needs_identity
 
     @property
     def privileged_accounts(self) -> PrivilegedAccounts:

@@ -94,7 +94,7 @@ class UserPages:
 
     async def show_users(self, request: PageRequest) -> web.Response:
         viewer, rows, sessions = request.viewer, None, None
-        if self._users.login_required:
+        if self._users.accepts_users:
             self._users.check_can_manage_users(viewer)
             rows = [
                 UserRow(user.username, user.global_admin, self._find_roles(user.username))
