@@ -36,7 +36,7 @@ from rollbook_registry.storage.wrong_store_guard import find_other_place
 from rollbook_registry.tools.records.accept_store import accept_store
 from rollbook_registry.tools.records.exporter import Exporter
 from rollbook_registry.tools.records.file_owner import keep_service_owner
-from rollbook_registry.tools.records.importer import Importer, open_input
+from rollbook_registry.tools.records.importer import Importer, is_filled, open_input
 from rollbook_registry.tools.records.move import Mover, check_copy_complete
 from rollbook_registry.tools.records.password_reset import replace_password
 from rollbook_registry.tools.records.places import (
@@ -261,6 +261,9 @@ def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) ->
     "--dry-run", is_flag=True, help="Validate the input and print the planned changes without applying them."
 )
 @click.option(
+    "--if-empty", is_flag=True, help="Do nothing if PLACE contains records, unless an import is unfinished."
+)
+@click.option(
     "--keep-unreadable",
     is_flag=True,
     help=(
@@ -275,7 +278,7 @@ def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) ->
     "the wrong store.",
 )
 @_add_store_options
-def import_(place: str, *, source: Path | None, dry_run: bool, **values: Any) -> None:
+def import_(place: str, *, source: Path | None, dry_run: bool, if_empty: bool, **values: Any) -> None:
     """Import records from standard input or a file into PLACE.
 
     The whole input is validated before anything is written. By default, the import fails without making
@@ -291,6 +294,8 @@ def import_(place: str, *, source: Path | None, dry_run: bool, **values: Any) ->
     options["is_restore"] = source is not None and (source.is_dir() or is_backup_name(source.name))
 
     async def work(settings: StorageSettings) -> str:
+        if if_empty and await is_filled(place, settings):
+            return "nothing was imported, because the store already contains records"
         with open_input(source, _report) as stream:
             return await Importer(place, settings, report=_report, **options).run(stream, dry_run=dry_run)
 

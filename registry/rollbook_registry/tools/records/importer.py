@@ -102,6 +102,14 @@ def open_input(
         ) from None
 
 
+async def is_filled(place: str, settings: StorageSettings) -> bool:
+    """Return whether a store contains records and has no unfinished import."""
+    if find_missing_file(place, settings) is not None:
+        return False
+    async with open_records(place, settings, force=True) as opened:
+        return bool(opened.digests) and not any(map(is_import_marker, opened.digests))
+
+
 @dataclasses.dataclass
 class Importer:
     """Performs one import. The attributes correspond to the command's options."""
