@@ -13,6 +13,7 @@ import http.client
 import json
 import os
 import ssl
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -64,7 +65,7 @@ POD_CIDR = "10.244.0.0/24"
 NODE_ADDRESS = "10.244.0.1"
 SERVICE_CIDR = "10.96.0.0/16"
 
-NODE_DAEMONS = ("kubelet", "coredns", "kube-proxy", "containerd")
+NODE_DAEMONS = ("kubelet", "provisioner", "coredns", "kube-proxy", "containerd")
 POLICY_DAEMON = "kube-router"
 CONTROL_DAEMONS = ("kwok", "kube-scheduler", "kube-controller-manager", "kube-apiserver", "etcd")
 
@@ -235,7 +236,7 @@ class Testbed:
         if not applied.exists() or applied.read_text() != manifest:
             Kubectl(self).apply(manifest)
             applied.write_text(manifest)
-        started += self._bring_up(self._kubelet(), self._kube_proxy(), self._coredns())
+        started += self._bring_up(self._kubelet(), self._kube_proxy(), self._coredns(), self._provisioner())
         # Ignore any node status reported by a previous kubelet process.
         since = begun if started else 0
         until(
@@ -487,6 +488,21 @@ class Testbed:
             ports=(DNS_PORT, DNS_READY_PORT),
             configuration=(configuration,),
         )
+
+    def _provisioner(self) -> Daemon:
+        script = Path(__file__).with_name("provisioner.py")
+        # A copy in the run directory outlives the checkout that started the cluster.
+        copy = self._conf / script.name
+        _write(copy, script.read_text())
+        argv = [
+            os.path.realpath(sys.executable),
+            str(copy),
+            str(API_PORT),
+            str(self._pki),
+            f"{self.run_dir}/volumes",
+        ]
+        # Claims wait for the provisioner, so nothing depends on its readiness.
+        return Daemon("provisioner", argv, lambda: True, configuration=(copy,))
 
     def _kube_router(self) -> Daemon:
         # Run only the firewall, which opens no port. kube-network-policies is not an option, because it needs

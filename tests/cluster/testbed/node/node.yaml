@@ -1,5 +1,5 @@
-# What a node needs from the API server: leave for kube-proxy, and the DNS service in front of the CoreDNS that runs
-# on the machine itself.
+# What a node needs from the API server: permissions for kube-proxy, the DNS Service in front of the CoreDNS that
+# runs on the machine itself, and a default StorageClass.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata: {name: "testbed:node-proxier"}
@@ -23,3 +23,9 @@ endpoints: [{addresses: ["@NODE_ADDRESS@"], conditions: {ready: true}}]
 ports:
   - {name: dns, port: @DNS_PORT@, protocol: UDP}
   - {name: dns-tcp, port: @DNS_PORT@, protocol: TCP}
+---
+# clusters/provisioner.py creates the volumes of this class.
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: testbed, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}
+provisioner: testbed.rollbook.io/directory
