@@ -4,7 +4,6 @@
 #   helm upgrade --install rollbook charts/rollbook -n rollbook --create-namespace \
 #     -f values.yaml -f charts/rollbook/values-ha.yaml
 #
-# etcd needs persistent volumes. If there is no default StorageClass, set `etcd.persistence.storageClass`.
 # To use an external etcd, set `registry.replicas` and `store.etcd.endpoints` instead of passing this file.
 #
 # Scaling an existing installation from one replica to three takes two upgrades. See

@@ -6,25 +6,19 @@
 #
 # For high availability, add `-f charts/rollbook/values-ha.yaml`.
 #
-# Compared with the chart's defaults, this file opens up the following:
+# Compared with the chart's defaults, anyone who can reach the registry can do the following without credentials:
 #
-#   - Anyone who can reach the registry can read, change, and delete configurations in every Rollbook
-#     namespace without credentials. That includes any passwords in them, and the rules with which Dubbo and
-#     Spring Cloud Gateway route traffic.
-#   - The operator can read all ConfigMaps in the Kubernetes cluster. It publishes those that are labeled
-#     `rollbook.io/publish`, which makes them readable by anyone as well.
+#   - Read, change, and delete configurations in every Rollbook namespace. That includes any passwords in them,
+#     and the rules with which Dubbo and Spring Cloud Gateway route traffic.
+#   - Look up services, and register or remove instances that do not belong to a pod.
 #
-# As with the defaults, anyone can also look up services, and register or remove instances that do not belong
-# to a pod. Use this file only on a network that you trust, and consider `networkPolicy.clients`. To require
-# logins, use values-nacos-auth.yaml instead. See docs/guides/spring-boot.md.
+# Annotated pods need no credentials even with the defaults, so use this file only for other clients, and only
+# on a network that you trust. Consider `networkPolicy.clients`. See docs/guides/spring-boot.md.
 configs:
-  enabled: true
   # Dubbo providers store their service name mappings and metadata as configurations. If you do not use Dubbo,
   # `read` is enough.
   anonymousAccess: write
 registry:
-  persistence:
-    # Configurations must outlive the registry pod. If there is no default StorageClass, set `storageClass`.
-    # On an existing release, `helm upgrade` prints the steps for adding the volume. If your release already
-    # uses etcd, you can skip them by setting this to `false`.
-    enabled: true
+  nacos:
+    auth: false
+  serviceRoles: false

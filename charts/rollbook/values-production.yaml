@@ -1,10 +1,9 @@
-# Values for production. They require TLS and logins, deny anonymous access, enforce service permissions, keep
-# each pod's registrations and configurations in the Rollbook namespace named after its Kubernetes namespace,
-# and store encrypted records on a volume.
+# Values for production. In addition to the defaults, they reject plaintext connections, encrypt the records, and
+# keep each pod's registrations and configurations in the Rollbook namespace named after its Kubernetes namespace.
 #
-# In your own values.yaml, set either `tls.certManager.issuer` or `tls.existingSecret`. Then store a password of
-# at least 8 characters for the administrator, `nacos`, and an encryption key, and install the chart. Keep a copy
-# of the file `keys`, because the records and their backups cannot be read without it.
+# Store a password of at least 8 characters for the administrator, `nacos`, and an encryption key, and install
+# the chart. Keep a copy of the file `keys`, because the records and their backups cannot be read without it. To
+# use your own certificate, set `tls.certManager.issuer` or `tls.existingSecret` in your values.yaml.
 #
 #   kubectl create namespace rollbook
 #   kubectl -n rollbook create secret generic rollbook-admin --from-literal=password=PASSWORD
@@ -31,21 +30,10 @@ store:
   encryption:
     # If the release already contains records, finish with the steps in docs/guides/encryption.md.
     existingSecret: rollbook-keys
-configs:
-  # This lets the operator read all ConfigMaps. You can disable it if you use only service discovery.
-  enabled: true
-  anonymousAccess: none
 registry:
   # This is enough for up to 1,000 Spring pods per replica. A CPU request in `registry.resources` takes
   # precedence.
   defaultCpuRequest: 500m
-  auth: kubernetes
   nacos:
-    auth: true
     adminPassword:
       existingSecret: rollbook-admin
-  serviceRoles: true
-  persistence:
-    # If there is no default StorageClass, set `storageClass`. If your release already uses etcd without this
-    # volume, set this to `false`.
-    enabled: true

@@ -6,7 +6,6 @@
 # You can combine this file with values-nacos.yaml or values-nacos-auth.yaml. The memory limits add up to
 # 1216Mi. See docs/guides/sizing.md.
 configs:
-  # Applies only if configurations are enabled.
   maxSize: 128Mi
 registry:
   resources:

@@ -2,6 +2,8 @@
 #
 # docs/reference/chart-values.md is generated from the comments that start with `--`. After editing them, run
 # `make reference`.
+#
+# A value is null here if an upgrade must know whether you have set it. Its description gives the default.
 
 # -- Overrides the chart name in labels and object names.
 nameOverride: ""
@@ -34,24 +36,24 @@ logLevel: info
 logFormat: json
 # -- Audience of the service account tokens that sidecars, the operator, and the bridge present to the registry.
 audience: rollbook
-# -- Rules that restrict which services the pods in each Kubernetes namespace can register, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`, and `"*=./*"` maps every Kubernetes namespace to the Rollbook namespace of the same name. If empty, pods can register any service, and their Rollbook namespace defaults to `public`. See `docs/guides/access-control.md`.
-kubernetesNamespaces: []
+# -- Rules that restrict which services the pods in each Kubernetes namespace can register, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`, and `"*=./*"` maps every Kubernetes namespace to the Rollbook namespace of the same name. By default, there are no rules, so pods can register any service, and their Rollbook namespace defaults to `public`. See `docs/guides/access-control.md`.
+kubernetesNamespaces: null
 # -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names lead to Rollbook, and applications keep their own Nacos namespaces. Add a `kubernetesNamespaces` rule for each of those namespaces, such as `shop=public/*`, unless that list is empty and all applications use `public`. See `docs/guides/nacos-applications.md`.
 replacedNacosServers: []
 
 preflight:
-  # -- Reject values that lack a TLS certificate, logins, an administrator password, service permissions, `kubernetesNamespaces` rules, or durable storage, or that open configurations to anonymous clients. `values-production.yaml` enables this.
+  # -- Reject values that lack TLS, logins, service permissions, `kubernetesNamespaces` rules, or durable storage, or that open configurations to anonymous clients. `values-production.yaml` enables this.
   requireSecurity: false
   # -- Fail if a Secret, one of its keys, or a cert-manager issuer that the values refer to is neither in the cluster nor in `extraObjects`. `helm template` and Argo CD skip this check. `values-production.yaml` enables it.
   requireSecrets: false
 
 configs:
-  # -- Enable configurations. The registry serves them, the operator publishes ConfigMaps labeled `rollbook.io/publish`, and pods can mount configurations as files. This grants the operator read access to all ConfigMaps. See `docs/guides/configurations.md`.
-  enabled: false
-  # -- Level of access that anonymous clients have to configurations: `none`, `read`, or `write`. Keep in mind that configurations often contain passwords.
-  anonymousAccess: none
-  # -- Reject content that does not parse, if an earlier version of the configuration did. Rollbacks, imports, and the bridge are exempt.
-  rejectBroken: false
+  # -- Enable configurations. The registry serves them, the operator publishes ConfigMaps labeled `rollbook.io/publish`, and pods can mount configurations as files. This grants the operator read access to all ConfigMaps. Defaults to `true` if the registry stores its records on a volume or in etcd.
+  enabled: null
+  # -- Level of access that anonymous clients have to configurations: `none` (the default), `read`, or `write`. Keep in mind that configurations often contain passwords.
+  anonymousAccess: null
+  # -- Reject content that does not parse, if an earlier version of the configuration did. Rollbacks, imports, and the bridge are exempt. Defaults to `false`.
+  rejectBroken: null
   # -- Maximum number of configurations.
   maxCount: 20000
   # -- Maximum total size of all configurations, including their history. If empty, it is 512Mi, or less if the memory limits and volumes of the registry and the bundled etcd cannot hold that much. If you set a size that does not fit, the chart rejects it and lists the values to change.
@@ -83,12 +85,14 @@ securityContext:
     drop: ["ALL"]
 
 tls:
-  # -- Name of a Secret in the release namespace that contains the registry's certificate (`tls.crt` and `tls.key`), issued for `<full name>.<namespace>.svc`. Setting this enables TLS on all ports except UDP, and configures the replicas, the operator, and new sidecars to use it. The registry loads a renewed certificate without a restart.
+  # -- Name of a Secret in the release namespace that contains the registry's certificate (`tls.crt` and `tls.key`), issued for `<full name>.<namespace>.svc`. It replaces the generated certificate. The registry loads a renewed certificate without a restart.
   existingSecret: ""
-  # -- Key of the CA bundle in the registry's TLS Secret. The operator delivers changes to the bundle to running sidecars. If empty, clients trust the system CAs in their images.
+  # -- Generate a certificate in the Secret `<full name>-generated-tls` if you provide none. It is valid for 11 years. Defaults to `true`. Without any certificate, TLS is disabled.
+  generate: null
+  # -- Key of the CA bundle in the TLS Secret that you provide. The operator delivers changes to the bundle to running sidecars. If empty, clients trust the system CAs in their images.
   caKey: ca.crt
-  # -- Reject plaintext connections when TLS is enabled. Set this to `false` while you migrate to TLS, because existing sidecars keep using plaintext until their pods are recreated.
-  required: true
+  # -- Reject plaintext connections. Defaults to `true` if you provide a certificate, and to `false` with the generated one. Set this to `false` while you migrate to TLS, because existing sidecars keep using plaintext until their pods are recreated.
+  required: null
   certManager:
     # -- Name of the cert-manager issuer for the registry's certificate. This is an alternative to `tls.existingSecret`.
     issuer: ""
@@ -98,8 +102,8 @@ tls:
     names: []
 
 networkPolicy:
-  # -- Create a NetworkPolicy for each component. The policies allow ingress to the component's own ports, and egress to DNS, the Kubernetes API server, and the other Rollbook components.
-  enabled: false
+  # -- Create a NetworkPolicy for each component. The policies allow ingress to the component's own ports, and egress to DNS, the Kubernetes API server, and the other Rollbook components. Defaults to `false`.
+  enabled: null
   # -- NetworkPolicy peers that are allowed to connect to the registry. Include the pods that have a sidecar, Prometheus, and any Gateway or Ingress controller. If empty, all clients can connect.
   clients: []
   # -- Ports on which the Kubernetes API server listens.
@@ -126,25 +130,25 @@ registry:
   # -- Authentication mode for writes. With `kubernetes`, a pod can modify only its own instances, and the operator can modify all instances. With `none`, any client can modify anything, so use it only in test clusters.
   auth: kubernetes
   nacos:
-    # -- Serve the Nacos APIs (HTTP, gRPC, and UDP). Disable them if you have no Nacos clients, because they allow anonymous registration unless `registry.nacos.auth` is enabled.
+    # -- Serve the Nacos APIs (HTTP, gRPC, and UDP). You can disable them if you have no Nacos clients.
     enabled: true
     # -- Serve the Nacos HTTP API at `/nacos` on port 8848, and send UDP pushes to Nacos 1.x clients.
     http: true
     # -- Additional path for the Nacos HTTP API, such as `/`, for clients that set `contextPath`.
     contextPath: ""
-    # -- Require Nacos clients to log in. If disabled, any client can register and modify instances that do not belong to a pod. Instances that belong to a pod or to the operator are always protected.
-    auth: false
+    # -- Require Nacos clients to log in, unless they connect through their pod's sidecar. If disabled, any client can register and modify instances that do not belong to a pod. Defaults to `true`, unless `registry.auth` is `none`.
+    auth: null
     adminPassword:
-      # -- Name of a Secret in the release namespace that contains the password for the initial administrator, `nacos`. The password must have at least 8 characters, and it is used only if no users exist yet. If empty, the first client to call `POST /nacos/v1/auth/users/admin?password=...` becomes the administrator.
+      # -- Name of a Secret in the release namespace that contains the password for the initial administrator, `nacos`. The password must have at least 8 characters, and it is used only if no administrator exists yet. If empty, the chart generates the Secret `<full name>-admin`.
       existingSecret: ""
       # -- Key of the administrator password in the Secret.
       key: password
-  # -- Apply roles to services as well as configurations, so that users and anonymous clients can look up and change only the services that their roles cover. Pods, the operator, and administrators keep their access. Assign the roles before you enable this. See `docs/guides/access-control.md`.
-  serviceRoles: false
+  # -- Apply roles to services as well as configurations, so that users and anonymous clients can look up and change only the services that their roles cover. Pods, the operator, and administrators keep their access. Defaults to the value of `registry.nacos.auth`. See `docs/guides/users-and-roles.md`.
+  serviceRoles: null
   # -- Addresses or networks, in CIDR notation, of the proxies in front of the registry, such as an Ingress controller. The registry accepts a forwarded client address only from these proxies, so do not include other pods. See `docs/guides/ingress.md`.
   trustedProxies: []
   # -- Maps the ID of a Rollbook namespace to a list of its shared networks, in CIDR notation. An instance that a Nacos client registers outside them is private to its machine. See `docs/guides/laptops.md`.
-  sharedNetworks: {}
+  sharedNetworks: null
   oidc:
     # -- Issuer URL of an OpenID Connect provider. Setting it adds single sign-on to the console. See `docs/guides/single-sign-on.md`.
     issuer: ""
@@ -188,8 +192,8 @@ registry:
     # -- Annotations to add to the registry's Service.
     annotations: {}
   persistence:
-    # -- Store the registry's snapshot, outages, and durable records (persistent instances, overrides, service settings, namespaces, and users) on a persistent volume. Without a volume, this data survives a container restart but is lost when the pod is replaced. A single replica without a volume copies its snapshot to a Secret, from which the next pod restores the ephemeral instances. To change this value later, you must recreate the StatefulSet; `helm upgrade` prints the commands.
-    enabled: false
+    # -- Store the registry's snapshot, outages, and durable records (configurations, persistent instances, overrides, service settings, namespaces, and users) on a persistent volume. Without a volume, this data survives a container restart but is lost when the pod is replaced. A single replica without a volume copies its snapshot to a Secret, from which the next pod restores the ephemeral instances. To change this value later, see `docs/guides/upgrading.md`.
+    enabled: true
     # -- StorageClass for the registry's volume. If empty, the default StorageClass is used.
     storageClass: ""
     # -- Access modes of the registry's PersistentVolumeClaim.
@@ -275,8 +279,10 @@ registry:
   priorityClassName: ""
 
 store:
-  # -- Require etcd when the registry has more than one replica. If disabled, replicas can run without etcd, but any write of a durable record (a persistent instance, override, service setting, namespace, or user) returns 501.
+  # -- Require etcd when the registry has more than one replica. If you disable this and `registry.nacos.auth`, replicas can run without etcd, but any write of a durable record (a persistent instance, override, service setting, namespace, or user) returns 501.
   required: true
+  # -- Name of a Secret whose key `records` contains an export, which the registry imports before it starts if its store is empty. Set it for one upgrade to add or remove the registry's volume. See `docs/guides/upgrading.md`.
+  importSecret: null
   encryption:
     # -- Name of a Secret that contains the keys that encrypt durable records and backups, one per line, each as printed by `openssl rand -base64 32`. If empty, records are stored in plaintext. See `docs/guides/encryption.md`.
     existingSecret: ""
@@ -307,8 +313,8 @@ store:
       key: password
 
 backups:
-  # -- Enable scheduled backups of the durable records. The backups are stored on a dedicated volume, which `helm uninstall` does not delete. See `docs/guides/backup-and-restore.md`.
-  enabled: false
+  # -- Enable scheduled backups of the durable records. The backups are stored on a dedicated volume, which `helm uninstall` does not delete. See `docs/guides/backup-and-restore.md`. Defaults to `false`.
+  enabled: null
   # -- Time between backups, such as `30m`, `6h`, or `1d`. The maximum is `31d`.
   interval: 24h
   # -- Number of backups to keep.

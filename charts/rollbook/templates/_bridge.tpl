@@ -57,7 +57,7 @@ true
 {{- if and $bridge.configs (not (include "rollbook.configs" .)) -}}
 {{- fail "\n\nbridge.configs is set, but configurations are disabled. Set configs.enabled=true." -}}
 {{- end -}}
-{{- if and $bridge.configs (eq .Values.registry.auth "none") .Values.registry.nacos.auth -}}
+{{- if and $bridge.configs (eq .Values.registry.auth "none") (include "rollbook.logins" .) -}}
 {{- fail "\n\nbridge.configs is set, but with registry.auth=none, the registry cannot identify the bridge and denies it access to configurations. Set registry.auth=kubernetes." -}}
 {{- end -}}
 {{- $account := include "rollbook.serviceAccountName" (dict "root" $ "component" "bridge") -}}

@@ -164,7 +164,7 @@ chart's version, which tools such as Flux change on every commit. The version la
 */}}
 {{- define "rollbook.podMetadata" -}}
 {{- $values := index .root.Values (.like | default .component) -}}
-{{- $image := ternary .root.Values.operator.image .root.Values.registry.image (has .component (list "operator" "webhook")) -}}
+{{- $image := ternary .root.Values.operator.image .root.Values.registry.image (has .component (list "operator" "webhook" "setup")) -}}
 labels:
   {{- if not $image.digest }}
   app.kubernetes.io/version: {{ include "rollbook.image" (dict "root" .root "image" $image) | splitList ":" | last | include "rollbook.versionLabel" }}
@@ -236,27 +236,9 @@ automountServiceAccountToken: false
 {{- join "," $pairs -}}
 {{- end -}}
 
-{{/* A phrase for NOTES.txt that describes which clients can connect to the registry. */}}
-{{- define "rollbook.whoReaches" -}}
-{{- if and .Values.networkPolicy.enabled .Values.networkPolicy.clients -}}
-the clients listed in networkPolicy.clients
-{{- else -}}
-any workload in the cluster
-{{- end -}}
-{{- if ne .Values.registry.service.type "ClusterIP" }} and to external clients that can reach its {{ .Values.registry.service.type }} Service{{ end -}}
-{{- end -}}
-
 {{/* Whether the Nacos HTTP API and its UDP pushes are enabled. */}}
 {{- define "rollbook.nacosHttp" -}}
 {{- if and .Values.registry.nacos.enabled .Values.registry.nacos.http -}}true{{- end -}}
-{{- end -}}
-
-{{/*
-Whether configurations are enabled. `.Values.configs` can be missing when `helm upgrade --reuse-values`
-upgrades a release that predates the feature.
-*/}}
-{{- define "rollbook.configs" -}}
-{{- if (.Values.configs | default dict).enabled -}}true{{- end -}}
 {{- end -}}
 
 {{/* Non-empty if the operator maintains EndpointSlices. The values can be absent with --reuse-values. */}}
@@ -456,8 +438,8 @@ which defaults to 100m. It is capped at the CPU limit, because Kubernetes reject
 {{- end -}}
 
 {{/*
-The `rollbook-records` commands that run before a registry with a persistent volume starts, as a JSON list of
-container names and arguments. Each command does nothing if the records are already where they belong.
+The `rollbook-records` commands that run before the registry starts, as a JSON list of container names and
+arguments. Each command does nothing if the records are already where they belong.
 */}}
 {{- define "rollbook.recordMoves" -}}
 {{- $etcd := .Values.store.etcd -}}
@@ -479,12 +461,18 @@ container names and arguments. Each command does nothing if the records are alre
 {{- $source := ternary "none" $copy (gt (int .Values.registry.replicas) 1) -}}
 {{- $moves = append $moves (dict "name" "records" "args" (concat (list "move-back" $file $source) $prefer)) -}}
 {{- end -}}
+{{- if .Values.store.importSecret -}}
+{{- $moves = append $moves (dict "name" "import" "args" (list "import" "--if-empty" "--overwrite" "--input=/etc/rollbook/import/records")) -}}
+{{- end -}}
 {{- toJson $moves -}}
 {{- end -}}
 
-{{/* The name of the snapshot Secret, or an empty string if the registry has a volume or several replicas. */}}
+{{/*
+The name of the snapshot Secret, or an empty string if the registry has a volume or several replicas. The
+upgrade that adds a volume still needs the Secret, because the new volume has no snapshot yet.
+*/}}
 {{- define "rollbook.snapshotSecret" -}}
-{{- if and (not .Values.registry.persistence.enabled) (le (int .Values.registry.replicas) 1) -}}
+{{- if and (or (not .Values.registry.persistence.enabled) .Values.store.importSecret) (le (int .Values.registry.replicas) 1) -}}
 {{ include "rollbook.fullname" . }}-snapshot
 {{- end -}}
 {{- end -}}

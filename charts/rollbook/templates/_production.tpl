@@ -16,21 +16,18 @@ tls.required=false, which a running installation needs while its sidecars move t
 {{- $registry := .Values.registry -}}
 {{- $problems := list -}}
 {{- if not (include "rollbook.tlsSecret" .) -}}
-{{- $problems = append $problems (printf "The registry has no TLS certificate. Set tls.certManager.issuer to the name of a cert-manager issuer, or set tls.existingSecret to the name of a Secret that contains tls.crt, tls.key, and ca.crt for %s.%s.svc. See docs/guides/tls.md." (include "rollbook.fullname" .) .Release.Namespace) -}}
-{{- end -}}
-{{- if not $registry.nacos.adminPassword.existingSecret -}}
-{{- $problems = append $problems "Any client could claim the administrator account. Set registry.nacos.adminPassword.existingSecret to the name of a Secret that contains its password." -}}
+{{- $problems = append $problems (printf "The registry has no TLS certificate. Remove tls.generate=false, set tls.certManager.issuer to the name of a cert-manager issuer, or set tls.existingSecret to the name of a Secret that contains tls.crt, tls.key, and ca.crt for %s.%s.svc. See docs/guides/tls.md." (include "rollbook.fullname" .) .Release.Namespace) -}}
 {{- end -}}
 {{- if eq $registry.auth "none" -}}
 {{- $problems = append $problems "Anonymous clients could change any data. Set registry.auth=kubernetes." -}}
 {{- end -}}
-{{- if and $registry.nacos.enabled (not $registry.nacos.auth) -}}
+{{- if and $registry.nacos.enabled (not (include "rollbook.logins" .)) -}}
 {{- $problems = append $problems "Nacos clients would not have to log in. Set registry.nacos.auth=true." -}}
 {{- end -}}
-{{- if and (include "rollbook.configs" .) (ne .Values.configs.anonymousAccess "none") -}}
+{{- if and (include "rollbook.configs" .) (ne (include "rollbook.anonymousConfigs" .) "none") -}}
 {{- $problems = append $problems "Anonymous clients could access configurations. Set configs.anonymousAccess=none, and do not pass values-nacos.yaml." -}}
 {{- end -}}
-{{- if not $registry.serviceRoles -}}
+{{- if not (include "rollbook.serviceRoles" .) -}}
 {{- $problems = append $problems "Every user could change any service. Set registry.serviceRoles=true." -}}
 {{- end -}}
 {{- if not .Values.kubernetesNamespaces -}}
@@ -38,7 +35,7 @@ tls.required=false, which a running installation needs while its sidecars move t
 {{- else if has "*=*/*" .Values.kubernetesNamespaces -}}
 {{- $problems = append $problems "Every pod could join any service. Remove the rule \"*=*/*\" from kubernetesNamespaces." -}}
 {{- end -}}
-{{- if not (or $registry.persistence.enabled (include "rollbook.etcdEndpoints" . | fromJsonArray)) -}}
+{{- if not (include "rollbook.hasDurableStore" .) -}}
 {{- $problems = append $problems "Users and roles would be lost with the registry's pod. Set registry.persistence.enabled=true or etcd.enabled=true." -}}
 {{- end -}}
 {{- with $problems -}}

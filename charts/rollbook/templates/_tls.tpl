@@ -3,7 +3,7 @@
 {{- if .Values.tls.certManager.issuer -}}
 {{ include "rollbook.fullname" . }}-registry-tls
 {{- else -}}
-{{ .Values.tls.existingSecret }}
+{{ .Values.tls.existingSecret | default (include "rollbook.generatedTlsSecret" .) }}
 {{- end -}}
 {{- end -}}
 
@@ -17,7 +17,7 @@
 {{- if include "rollbook.tlsSecret" . -}}
 - --tls-certificate-file=/etc/rollbook/tls/tls.crt
 - --tls-key-file=/etc/rollbook/tls/tls.key
-- --tls-required={{ .Values.tls.required }}
+- --tls-required={{ eq (include "rollbook.tlsRequired" .) "true" }}
 {{- end -}}
 {{- end -}}
 
@@ -40,9 +40,22 @@ Kubernetes does not update subPath mounts when the Secret changes.
   readOnly: true
 {{- end -}}
 
+{{/* The key of the CA bundle in the registry's TLS Secret. Empty if clients trust the system CAs. */}}
+{{- define "rollbook.caKey" -}}
+{{- if include "rollbook.tlsProvided" . }}{{ .Values.tls.caKey }}{{ else }}ca.crt{{ end -}}
+{{- end -}}
+
+{{/*
+The URL scheme for clients that the chart does not configure, such as an Ingress controller. They cannot
+verify a generated certificate, so they use plaintext as long as the registry accepts it.
+*/}}
+{{- define "rollbook.publicScheme" -}}
+{{- if or (include "rollbook.tlsProvided" .) (include "rollbook.tlsRequired" .) }}https{{ else }}http{{ end -}}
+{{- end -}}
+
 {{/* Whether the registry's clients are given a CA bundle. */}}
 {{- define "rollbook.tlsAuthority" -}}
-{{- if and (include "rollbook.tlsSecret" .) .Values.tls.caKey -}}true{{- end -}}
+{{- if and (include "rollbook.tlsSecret" .) (include "rollbook.caKey" .) -}}true{{- end -}}
 {{- end -}}
 
 {{/* The TLS volume for the registry's clients. It contains only the CA bundle, not the private key. */}}
@@ -51,7 +64,7 @@ Kubernetes does not update subPath mounts when the Secret changes.
   secret:
     secretName: {{ include "rollbook.tlsSecret" . }}
     items:
-      - key: {{ .Values.tls.caKey | quote }}
+      - key: {{ include "rollbook.caKey" . | quote }}
         path: ca.crt
 {{- end -}}
 
@@ -71,32 +84,11 @@ operator has stored ca.crt in its ConfigMap, that file replaces the one from the
       - secret:
           name: {{ include "rollbook.tlsSecret" . }}
           items:
-            - key: {{ .Values.tls.caKey | quote }}
+            - key: {{ include "rollbook.caKey" . | quote }}
               path: ca.crt
       - configMap:
           name: {{ include "rollbook.trustedCas" . }}
           optional: true
-{{- end -}}
-
-{{/*
-The curl arguments for reaching the registry through `kubectl port-forward`. It is safe to skip certificate
-verification here, because kubectl has already authenticated the API server.
-*/}}
-{{- define "rollbook.localRegistry" -}}
-{{ if include "rollbook.tlsSecret" . }}--insecure https://{{ end }}localhost:8848
-{{- end -}}
-
-{{/*
-Rejects an upgrade that goes directly from plaintext to required TLS, because running sidecars and replicas
-would be unable to connect. This check needs access to the cluster.
-*/}}
-{{- define "rollbook.tlsPreflight" -}}
-{{- if and (include "rollbook.tlsSecret" .) .Values.tls.required -}}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-registry" (include "rollbook.fullname" .)) -}}
-{{- if and $running (not (contains "--tls-certificate-file=" (toJson $running))) -}}
-{{- fail "\n\ntls.required is true, but the running registry does not use TLS, so existing sidecars would be unable to connect. Set tls.required=false first and recreate the pods that have a sidecar (kubectl rollout restart). When the metric rollbook_connections_in_clear reaches 0, set tls.required=true." -}}
-{{- end -}}
-{{- end -}}
 {{- end -}}
 
 {{/* Whether the webhook's certificate comes from cert-manager or an existing Secret. */}}

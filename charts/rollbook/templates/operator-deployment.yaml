@@ -70,7 +70,7 @@ spec:
             - name: ROLLBOOK_CA_SECRET
               value: {{ include "rollbook.tlsSecret" . | quote }}
             - name: ROLLBOOK_CA_SECRET_KEY
-              value: {{ .Values.tls.caKey | quote }}
+              value: {{ include "rollbook.caKey" . | quote }}
             - name: ROLLBOOK_CA_CONFIG_MAP
               value: {{ include "rollbook.trustedCas" . }}
             - name: ROLLBOOK_REGISTRY_SELECTOR

@@ -18,7 +18,7 @@ spec:
     - name: http
       port: 8848
       targetPort: http
-      appProtocol: {{ include "rollbook.scheme" . }}
+      appProtocol: {{ include "rollbook.publicScheme" . }}
     {{- if .Values.registry.nacos.enabled }}
     - name: grpc
       port: 9848

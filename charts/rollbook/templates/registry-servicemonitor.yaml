@@ -21,11 +21,11 @@ spec:
       {{- if include "rollbook.tlsSecret" . }}
       tlsConfig:
         serverName: {{ include "rollbook.fullname" . }}.{{ .Release.Namespace }}.svc
-        {{- if .Values.tls.caKey }}
+        {{- if include "rollbook.caKey" . }}
         ca:
           secret:
             name: {{ include "rollbook.tlsSecret" . }}
-            key: {{ .Values.tls.caKey }}
+            key: {{ include "rollbook.caKey" . }}
         {{- end }}
       {{- end }}
       {{- with .Values.registry.serviceMonitor.interval }}

@@ -4,6 +4,7 @@
 {{- $moves := include "rollbook.recordMoves" . | fromJsonArray -}}
 {{- $oidc := .Values.registry.oidc | default dict -}}
 {{- $notifications := .Values.registry.notifications | default dict -}}
+{{- $admin := include "rollbook.adminSecret" . -}}
 {{- $keys := include "rollbook.encryptionSecret" . -}}
 {{- $backups := include "rollbook.backupComponent" . -}}
 {{- $peers := printf "%s-registry-peers" (include "rollbook.fullname" .) -}}
@@ -33,16 +34,21 @@ spec:
         {{- include "rollbook.etcdCertificateContainer" . | nindent 8 }}
         {{- end }}
         {{- range $moves }}
-        # Moves the durable records on the volume to the store that the registry is about to use.
+        # Moves the durable records to the store that the registry is about to use.
         - name: {{ .name }}
           {{- $args := .args }}
+          {{- $isImport := eq .name "import" }}
           {{- with $ }}
           image: {{ include "rollbook.image" (dict "root" $ "image" .Values.registry.image) }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: ["rollbook-records"]
           args: {{ toJson $args }}
-          {{- if or $store $keys }}
+          {{- if or $store $keys $isImport }}
           env:
+            {{- if $isImport }}
+            - name: ROLLBOOK_DATA_DIR
+              value: /var/lib/rollbook
+            {{- end }}
             {{- if $store }}
             {{- include "rollbook.etcdEnv" . | nindent 12 }}
             {{- end }}
@@ -57,6 +63,11 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/rollbook
+            {{- if $isImport }}
+            - name: import
+              mountPath: /etc/rollbook/import
+              readOnly: true
+            {{- end }}
             {{- if $keys }}
             {{- include "rollbook.encryptionMount" . | nindent 12 }}
             {{- end }}
@@ -105,11 +116,11 @@ spec:
             {{- with .Values.registry.nacos.contextPath }}
             - --nacos-context-path={{ . }}
             {{- end }}
-            - --nacos-auth={{ .Values.registry.nacos.auth }}
-            {{- if .Values.registry.nacos.adminPassword.existingSecret }}
+            - --nacos-auth={{ eq (include "rollbook.logins" .) "true" }}
+            {{- if $admin }}
             - --nacos-admin-password-file=/etc/rollbook/nacos/password
             {{- end }}
-            {{- if .Values.registry.serviceRoles }}
+            {{- if include "rollbook.serviceRoles" . }}
             - --service-roles=true
             {{- end }}
             {{- $sharedNetworks := list }}
@@ -132,7 +143,7 @@ spec:
             {{- end }}
             - --configs={{ eq (include "rollbook.configs" .) "true" }}
             {{- if include "rollbook.configs" . }}
-            - --anonymous-configs={{ .Values.configs.anonymousAccess }}
+            - --anonymous-configs={{ include "rollbook.anonymousConfigs" . }}
             - --max-configs={{ int64 .Values.configs.maxCount }}
             - --max-config-bytes={{ include "rollbook.maxConfigBytes" . }}
             {{- if .Values.configs.rejectBroken }}
@@ -190,7 +201,7 @@ spec:
             {{- if include "rollbook.tlsSecret" . }}
             # Use the Service name rather than localhost, so that the host name matches the certificate.
             {{- include "rollbook.commandLineEnv" . | nindent 12 }}
-            {{- with .Values.tls.caKey }}
+            {{- with include "rollbook.caKey" . }}
             - name: ROLLBOOK_REGISTRY_CA
               value: /etc/rollbook/tls/{{ . }}
             {{- end }}
@@ -278,7 +289,7 @@ spec:
             {{- if include "rollbook.tlsSecret" . }}
             {{- include "rollbook.tlsMount" . | nindent 12 }}
             {{- end }}
-            {{- if .Values.registry.nacos.adminPassword.existingSecret }}
+            {{- if $admin }}
             - name: nacos-admin
               mountPath: /etc/rollbook/nacos
               readOnly: true
@@ -324,15 +335,20 @@ spec:
         {{- with include "rollbook.tlsVolume" . }}
         {{- . | nindent 8 }}
         {{- end }}
-        {{- with .Values.registry.nacos.adminPassword }}
-        {{- if .existingSecret }}
+        {{- if $admin }}
         - name: nacos-admin
           secret:
-            secretName: {{ .existingSecret }}
+            secretName: {{ $admin }}
             items:
-              - key: {{ .key | quote }}
+              - key: {{ .Values.registry.nacos.adminPassword.key | quote }}
                 path: password
         {{- end }}
+        {{- with .Values.store.importSecret }}
+        # The Secret is optional, so that the pod can still restart after you have deleted it.
+        - name: import
+          secret:
+            secretName: {{ . }}
+            optional: true
         {{- end }}
         {{- if $oidc.issuer }}
         - name: oidc

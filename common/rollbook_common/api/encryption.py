@@ -1,7 +1,8 @@
-"""What a registry reports about the encryption of its durable records."""
+"""The lines of a keys file, and what a registry reports about the encryption of its durable records."""
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 import msgspec
@@ -12,6 +13,13 @@ NO_KEY: Final = "none"
 HISTORY_PENDING: Final = "pending"
 HISTORY_ERASED: Final = "erased"
 HISTORY_MANUAL: Final = "manual"
+
+_QUOTES_PATTERN: Final = "[\"'\u2018\u2019\u201c\u201d]"
+
+
+def clean_key_line(line: str) -> str:
+    """Return a line of a keys file without its comment, quotes, and surrounding whitespace."""
+    return re.sub(_QUOTES_PATTERN, "", line.partition("#")[0]).strip()
 
 
 class EncryptionStatus(msgspec.Struct, kw_only=True):

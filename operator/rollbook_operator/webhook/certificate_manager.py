@@ -22,8 +22,8 @@ import structlog
 from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
 from rollbook_common.net.tls import read_validity_period
 from rollbook_operator import retry
+from rollbook_operator.core.certificates import CertificateBundle
 from rollbook_operator.webhook import certificate_rules
-from rollbook_operator.webhook.certificate_rules import CertificateBundle
 
 if TYPE_CHECKING:
     import datetime as dt

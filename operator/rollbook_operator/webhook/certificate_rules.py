@@ -14,46 +14,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.hazmat.primitives import serialization
+
+from rollbook_operator.core.certificates import CertificateBundle, issue_certificate
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 CERTIFICATE_LIFETIME: Final = dt.timedelta(days=365)
 RENEW_AFTER_SHARE: Final = 2 / 3
-CLOCK_SKEW: Final = dt.timedelta(hours=1)
-
-_SECRET_KEYS: Final = {
-    "ca_certificate": "ca.crt",
-    "previous_ca": "ca-previous.crt",
-    "certificate": "tls.crt",
-    "key": "tls.key",
-}
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class CertificateBundle:
-    """The PEM-encoded contents of the Secret. The CA's key is discarded after it signs the certificate."""
-
-    ca_certificate: bytes
-    certificate: bytes
-    key: bytes
-    previous_ca: bytes = b""
-
-    @classmethod
-    def from_secret(cls, data: Mapping[str, str]) -> CertificateBundle | None:
-        try:
-            values = {f: base64.b64decode(data.get(k) or "", validate=True) for f, k in _SECRET_KEYS.items()}
-        except binascii.Error:
-            return None
-        if not (values["ca_certificate"] and values["certificate"] and values["key"]):
-            return None
-        return cls(**values)
-
-    def to_secret(self) -> dict[str, str]:
-        return {key: base64.b64encode(getattr(self, field)).decode() for field, key in _SECRET_KEYS.items()}
 
 
 def service_dns_name(service: str, namespace: str) -> str:
@@ -110,39 +79,9 @@ def certificate_expiry(bundle: CertificateBundle) -> dt.datetime:
 
 
 def create_bundle(*, name: str, now: dt.datetime, previous: CertificateBundle | None) -> CertificateBundle:
-    authority_key = ec.generate_private_key(ec.SECP256R1())
-    serial = x509.random_serial_number()
-    issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"rollbook-webhook-ca-{serial:x}"[:64])])
-    identifier = x509.SubjectKeyIdentifier.from_public_key(authority_key.public_key())
-    authority = (
-        _certificate_builder(issuer, issuer, authority_key.public_key(), now)
-        .serial_number(serial)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_key_usage(sign=True), critical=True)
-        .add_extension(identifier, critical=False)
-        .sign(authority_key, hashes.SHA256())
-    )
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "rollbook-webhook")])
-    certificate = (
-        _certificate_builder(subject, issuer, key.public_key(), now)
-        .serial_number(x509.random_serial_number())
-        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_key_usage(sign=False), critical=True)
-        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
-        .add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier), critical=False
-        )
-        .sign(authority_key, hashes.SHA256())
-    )
-    pem = serialization.Encoding.PEM
-    return CertificateBundle(
-        ca_certificate=authority.public_bytes(pem),
-        previous_ca=_keep_valid(previous.ca_certificate, now) if previous else b"",
-        certificate=certificate.public_bytes(pem),
-        key=key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
-    )
+    bundle = issue_certificate("rollbook-webhook", [name], now=now, lifetime=CERTIFICATE_LIFETIME)
+    previous_ca = _keep_valid(previous.ca_certificate, now) if previous else b""
+    return dataclasses.replace(bundle, previous_ca=previous_ca)
 
 
 def trusted_authorities(bundle: CertificateBundle, now: dt.datetime) -> bytes:
@@ -177,33 +116,6 @@ def make_ca_bundle_patch(configuration: Mapping[str, Any], authorities: bytes) -
         if (hook.get("clientConfig") or {}).get("caBundle") != wanted
     ]
     return {"webhooks": changes} if changes else None
-
-
-def _certificate_builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, now: dt.datetime
-) -> x509.CertificateBuilder:
-    return (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(issuer)
-        .public_key(key)
-        .not_valid_before(now - CLOCK_SKEW)
-        .not_valid_after(now + CERTIFICATE_LIFETIME)
-    )
-
-
-def _key_usage(*, sign: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(
-        digital_signature=not sign,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        key_cert_sign=sign,
-        crl_sign=sign,
-        encipher_only=False,
-        decipher_only=False,
-    )
 
 
 def _keep_valid(ca_certificate: bytes, now: dt.datetime) -> bytes:

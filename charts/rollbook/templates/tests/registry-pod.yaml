@@ -43,7 +43,7 @@ spec:
                   time.sleep(0.5)
           with urllib.request.urlopen(registry + "/readyz", timeout=10, context=trusted) as answer:
               print("registry: ready,", answer.status)
-          {{- if not .Values.registry.serviceRoles }}{{/* This pod has no credentials. */}}
+          {{- if not (include "rollbook.serviceRoles" .) }}{{/* This pod has no credentials. */}}
           with urllib.request.urlopen(registry + "/services", timeout=10, context=trusted) as answer:
               print("registry: services:", json.load(answer)["total"])
           {{- end }}

@@ -155,8 +155,8 @@ class InstallationApi:
                 name="TLS",
                 is_open=settings.tls_certificate_file is None or not settings.tls_required,
                 risk="tokens, passwords and configurations can travel in plaintext",
-                remedy="Set tls.existingSecret or tls.certManager.issuer, and tls.required=true "
-                "(--tls-certificate-file, --tls-key-file and --tls-required true).",
+                remedy="Once all clients use TLS, set tls.required=true (--tls-certificate-file, "
+                "--tls-key-file and --tls-required true).",
             ),
             SecurityCheck(
                 name="authentication",

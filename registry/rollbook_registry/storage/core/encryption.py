@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from rollbook.errors import Problem
-from rollbook_common.api.encryption import HISTORY_PENDING, NO_KEY
+from rollbook_common.api.encryption import HISTORY_PENDING, NO_KEY, clean_key_line
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, decode_text
 from rollbook_registry.storage.core.downgrade_guard import GUARD_RECORDS
 
@@ -44,7 +44,6 @@ KEY_BYTES: Final = 32
 MAX_KEYS: Final = 32
 
 _KEY_PATTERN: Final = r"[A-Za-z0-9+/]{43}="
-_QUOTES_PATTERN: Final = "[\"'\u2018\u2019\u201c\u201d]"
 _COMMON_MISTAKES: Final = (
     (r".*(\$[{(A-Za-z_]|%\w+%|\{\{).*", "contains a variable or placeholder that was not expanded"),
     (r"(0x)?[0-9A-Fa-f]{32,}", "is hexadecimal instead of Base64"),
@@ -174,16 +173,13 @@ def parse_keys_file(data: bytes) -> KeyRing:
 
 
 def parse_keys(text: str) -> KeyRing:
-    """Parse the text of a keys file. Raises `ValueError` with a message that never contains a key.
-
-    The chart's ``rollbook.preflightEncryption`` must agree with this function on which entry is the first.
-    """
+    """Parse the text of a keys file. Raises `ValueError` with a message that never contains a key."""
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415  # uses 9 MiB
 
     ciphers: dict[str, _Cipher | None] = {}
     # Concatenating files moves their byte order marks into the middle of the text.
     for number, full_line in enumerate(text.replace(BYTE_ORDER_MARK, "").splitlines(), 1):
-        line = re.sub(_QUOTES_PATTERN, "", full_line.partition("#")[0]).strip()
+        line = clean_key_line(full_line)
         if line.lower() == NO_KEY:
             ciphers[NO_KEY] = None
         elif line:

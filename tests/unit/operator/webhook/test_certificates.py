@@ -8,8 +8,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from rollbook_operator.core.certificates import CertificateBundle
 from rollbook_operator.webhook import certificate_rules
-from rollbook_operator.webhook.certificate_rules import CertificateBundle
 
 NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 NAME = "rollbook-webhook.rollbook.svc"

@@ -16,10 +16,10 @@ from tests.support.programs.manual_clock import ManualClock
 
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
+from rollbook_operator.core.certificates import CertificateBundle
 from rollbook_operator.webhook import app as webhook_app
 from rollbook_operator.webhook import certificate_manager, certificate_rules
 from rollbook_operator.webhook.app import WebhookApp
-from rollbook_operator.webhook.certificate_rules import CertificateBundle
 from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 from rollbook_operator.webhook.quota_watch import NamespacePolicies
 from rollbook_operator.webhook.settings import WebhookSettings

@@ -1,0 +1,118 @@
+"""Generates a serving certificate with a CA of its own, in the form in which a Secret stores it."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import dataclasses
+import datetime as dt
+from typing import TYPE_CHECKING, Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+CLOCK_SKEW: Final = dt.timedelta(hours=1)
+
+_SECRET_KEYS: Final = {
+    "ca_certificate": "ca.crt",
+    "previous_ca": "ca-previous.crt",
+    "certificate": "tls.crt",
+    "key": "tls.key",
+}
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class CertificateBundle:
+    """The PEM-encoded contents of the Secret. The CA's key is discarded after it signs the certificate."""
+
+    ca_certificate: bytes
+    certificate: bytes
+    key: bytes
+    previous_ca: bytes = b""
+
+    @classmethod
+    def from_secret(cls, data: Mapping[str, str]) -> CertificateBundle | None:
+        try:
+            values = {f: base64.b64decode(data.get(k) or "", validate=True) for f, k in _SECRET_KEYS.items()}
+        except binascii.Error:
+            return None
+        if not (values["ca_certificate"] and values["certificate"] and values["key"]):
+            return None
+        return cls(**values)
+
+    def to_secret(self) -> dict[str, str]:
+        return {key: base64.b64encode(getattr(self, field)).decode() for field, key in _SECRET_KEYS.items()}
+
+
+def issue_certificate(
+    component: str, names: Iterable[str], *, now: dt.datetime, lifetime: dt.timedelta
+) -> CertificateBundle:
+    """Create a CA and a certificate for the given DNS names, which both expire after ``lifetime``."""
+    authority_key = ec.generate_private_key(ec.SECP256R1())
+    serial = x509.random_serial_number()
+    issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{component}-ca-{serial:x}"[:64])])
+    identifier = x509.SubjectKeyIdentifier.from_public_key(authority_key.public_key())
+    authority = (
+        _certificate_builder(issuer, issuer, authority_key.public_key(), now, lifetime)
+        .serial_number(serial)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_key_usage(sign=True), critical=True)
+        .add_extension(identifier, critical=False)
+        .sign(authority_key, hashes.SHA256())
+    )
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, component)])
+    certificate = (
+        _certificate_builder(subject, issuer, key.public_key(), now, lifetime)
+        .serial_number(x509.random_serial_number())
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(_key_usage(sign=False), critical=True)
+        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName(name) for name in names]), critical=False)
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier), critical=False
+        )
+        .sign(authority_key, hashes.SHA256())
+    )
+    pem = serialization.Encoding.PEM
+    return CertificateBundle(
+        ca_certificate=authority.public_bytes(pem),
+        certificate=certificate.public_bytes(pem),
+        key=key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
+    )
+
+
+def _certificate_builder(
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePublicKey,
+    now: dt.datetime,
+    lifetime: dt.timedelta,
+) -> x509.CertificateBuilder:
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key)
+        .not_valid_before(now - CLOCK_SKEW)
+        .not_valid_after(now + lifetime)
+    )
+
+
+def _key_usage(*, sign: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not sign,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=sign,
+        crl_sign=sign,
+        encipher_only=False,
+        decipher_only=False,
+    )

@@ -1,0 +1,1 @@
+"""The checks that decide whether a release can be installed or upgraded."""

@@ -1,0 +1,133 @@
+"""Finds the changes that would disconnect clients or remove a protection."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from rollbook_common.api.encryption import NO_KEY, clean_key_line
+from rollbook_operator.setup.core.release import Obstacle
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook_operator.setup.core.release import Cluster, Plan, Registry
+
+_EFFECTS_OF_ENABLING: Final = {
+    "registry.nacos.auth": "Nacos clients that connect without the annotation would have to log in",
+    "registry.serviceRoles": "users and anonymous clients would lose the services that no role grants them",
+    "tls.required": "clients that connect in plaintext would be rejected",
+}
+_EFFECTS_OF_DISABLING: Final = {
+    "registry.nacos.auth": "Nacos clients would no longer have to log in",
+    "registry.serviceRoles": "roles would no longer restrict access to services",
+    "registry.sharedNetworks": "private instances would receive everyone's calls",
+    "configs.anonymousAccess": "anonymous clients would lose their access to configurations",
+    "configs.rejectBroken": "broken configurations would be accepted",
+    "tls.required": "plaintext connections would be accepted",
+    "kubernetesNamespaces": "pods would move to the Rollbook namespace public, and could join any service",
+    "networkPolicy.enabled": "the NetworkPolicies would be deleted",
+    "backups.enabled": "scheduled backups would stop",
+}
+
+
+def check_access(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
+    if (running := cluster.running) is not None:
+        yield from _check_unset_values(plan, cluster, running)
+        yield from _check_certificate(plan, running)
+        yield from _check_encryption(plan, cluster, running)
+        yield from _check_first_rules(plan, running)
+
+
+def _read_guarded_values(registry: Registry, *, has_network_policy: bool) -> dict[str, object]:
+    """Return the chart values that produce a registry. A value that is off is false or empty."""
+    networks: dict[str, list[str]] = {}
+    for pair in registry.split_flag("shared-networks"):
+        namespace, _, network = pair.partition("=")
+        networks.setdefault(namespace, []).append(network)
+    return {
+        "registry.nacos.auth": registry.is_on("nacos-auth"),
+        "registry.serviceRoles": registry.is_on("service-roles"),
+        "registry.sharedNetworks": networks,
+        "configs.anonymousAccess": registry.flags.get("anonymous-configs", "none").removeprefix("none"),
+        "configs.rejectBroken": registry.is_on("reject-broken-configs"),
+        "tls.required": registry.is_on("tls-required"),
+        "kubernetesNamespaces": registry.split_flag("kubernetes-namespaces"),
+        "networkPolicy.enabled": has_network_policy,
+        "backups.enabled": "ROLLBOOK_BACKUP_DIR" in registry.env or "backup-status-url" in registry.flags,
+    }
+
+
+def _check_unset_values(plan: Plan, cluster: Cluster, running: Registry) -> Iterator[Obstacle]:
+    """Find the values that would change only because they fall back to their defaults."""
+    before = _read_guarded_values(running, has_network_policy=cluster.has_network_policy)
+    # NetworkPolicies are off unless the user sets the value, in which case it is not compared.
+    after = _read_guarded_values(plan.wanted, has_network_policy=False)
+    # Removing `tls.required: false` is the last step of a move to the user's own certificate.
+    has_same_certificate = running.find_secret("tls") and _name_tls_secret(running) == _name_tls_secret(
+        plan.wanted
+    )
+    if has_same_certificate and after["tls.required"]:
+        del before["tls.required"]
+    # These values have no effect on a registry that the user has told to serve no configurations.
+    if not plan.wanted.is_on("configs"):
+        del before["configs.anonymousAccess"], before["configs.rejectBroken"]
+    for path, value in before.items():
+        if path in plan.explicit or bool(value) == bool(after[path]):
+            continue
+        effect = (_EFFECTS_OF_DISABLING if value else _EFFECTS_OF_ENABLING).get(path)
+        if effect:
+            yield Obstacle(f"{path} is not set, so {effect}.", {path: value})
+
+
+def _name_tls_secret(registry: Registry) -> str:
+    return str(registry.find_secret("tls").get("secretName", ""))
+
+
+def _check_certificate(plan: Plan, running: Registry) -> Iterator[Obstacle]:
+    current = _name_tls_secret(running)
+    if not current and plan.wanted.is_on("tls-required") and "tls.required" in plan.explicit:
+        yield Obstacle(
+            "tls.required is true, but the running registry does not use TLS, so existing sidecars would be "
+            "unable to connect. Set tls.required=false first and recreate the pods that have a sidecar "
+            "(kubectl rollout restart). When the metric rollbook_connections_in_clear reaches 0, set "
+            "tls.required=true.",
+            {"tls.required": False},
+        )
+    if current and plan.tls_secret not in {"", current} and "tls.generate" not in plan.explicit:
+        yield Obstacle(
+            f"The registry serves the certificate in the Secret {current}, but these values name no "
+            "certificate, so clients that trust only its CA would be unable to connect. If cert-manager "
+            "issues it, set tls.certManager again instead of tls.existingSecret. To switch to a generated "
+            "certificate, set tls.generate=true.",
+            {"tls.existingSecret": current},
+        )
+
+
+def _check_encryption(plan: Plan, cluster: Cluster, running: Registry) -> Iterator[Obstacle]:
+    secret = running.find_secret("encryption-keys")
+    if not secret or plan.wanted.find_secret("encryption-keys"):
+        return
+    # Keys are ASCII, so dropping all other bytes handles every encoding that the registry accepts.
+    lines = cluster.encryption_keys.decode("ascii", "ignore").replace("\0", "").splitlines()
+    first_entry = next(filter(None, map(clean_key_line, lines)), "")
+    if first_entry.lower() != NO_KEY:
+        name, key = secret["secretName"], secret["items"][0]["key"]
+        yield Obstacle(
+            f"The registry encrypts its records with the keys in the Secret {name}, but "
+            "store.encryption.existingSecret is not set, so the registry would not start again. Set this "
+            "value, or first disable encryption as described in docs/guides/encryption.md.",
+            {"store.encryption.existingSecret": name, "store.encryption.key": key},
+        )
+
+
+def _check_first_rules(plan: Plan, running: Registry) -> Iterator[Obstacle]:
+    rules = plan.wanted.split_flag("kubernetes-namespaces")
+    are_first = rules and not running.split_flag("kubernetes-namespaces")
+    if plan.has_webhook and are_first and not {"*=public/*", "*=*/*"}.intersection(rules):
+        yield Obstacle(
+            "This upgrade adds the first kubernetesNamespaces rules. Running sidecars still register their "
+            "pods in the Rollbook namespace public, which the new rules could deny, so those pods would be "
+            "deregistered. First upgrade with '*=public/*' as the last rule. Then recreate the pods (kubectl "
+            "rollout restart) and remove that rule.",
+            {"kubernetesNamespaces": []},
+        )

@@ -1,0 +1,156 @@
+"""What the checks know about the running release, the planned release, and the cluster."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class Registry:
+    """The settings of a registry, read from its StatefulSet.
+
+    The running registry and the planned one are read in the same way, so `registry.extraArgs` counts in both.
+    """
+
+    def __init__(self, stateful_set: Mapping[str, Any]) -> None:
+        self._spec = stateful_set["spec"]
+        self._status = stateful_set.get("status", {})
+        self._pod = self._spec["template"]["spec"]
+        # Admission webhooks add containers only to pods, so the registry is always the first.
+        container = self._pod["containers"][0]
+        self.env = _read_env(container)
+        self.flags = {
+            name.removeprefix("--"): value
+            for name, _, value in (arg.partition("=") for arg in container["args"])
+        }
+
+    def is_on(self, flag: str) -> bool:
+        return self.flags.get(flag) == "true"
+
+    def split_flag(self, flag: str) -> list[str]:
+        return list(filter(None, self.flags.get(flag, "").split(",")))
+
+    def find_secret(self, volume_name: str) -> dict[str, Any]:
+        """Return the source of a Secret volume, or an empty mapping if the pod has no such volume."""
+        volumes = {volume["name"]: volume.get("secret", {}) for volume in self._pod["volumes"]}
+        return dict(volumes.get(volume_name, {}))
+
+    @property
+    def pod_count(self) -> int:
+        return int(self._spec["replicas"])
+
+    @property
+    def replicas(self) -> int:
+        """The value of `registry.replicas`, which exceeds `pod_count` during `registry.scaleDown`."""
+        return int(self.flags.get("replicas", 1))
+
+    @property
+    def has_volume(self) -> bool:
+        return bool(self._spec.get("volumeClaimTemplates"))
+
+    @property
+    def uses_etcd(self) -> bool:
+        return "ROLLBOOK_ETCD_ENDPOINTS" in self.env
+
+    @property
+    def configured_etcd(self) -> tuple[str, str] | None:
+        """The endpoints and prefix of etcd, even if only an init container uses it to move the records."""
+        for env in (self.env, *map(_read_env, self._pod.get("initContainers", ()))):
+            if "ROLLBOOK_ETCD_ENDPOINTS" in env:
+                return env["ROLLBOOK_ETCD_ENDPOINTS"], env["ROLLBOOK_ETCD_PREFIX"]
+        return None
+
+    @property
+    def moves_back(self) -> bool:
+        return any("move-back" in each.get("args", ()) for each in self._pod.get("initContainers", ()))
+
+    @property
+    def is_move_confirmed(self) -> bool:
+        """Whether `store.etcd.moved` is set."""
+        return "ROLLBOOK_STORE_MOVED" in self.env
+
+    @property
+    def is_rolled_out(self) -> bool:
+        return bool(self._status.get("currentRevision") == self._status.get("updateRevision"))
+
+    @property
+    def is_ready(self) -> bool:
+        return bool(self._status.get("readyReplicas"))
+
+
+def _read_env(container: Mapping[str, Any]) -> dict[str, str]:
+    return {variable["name"]: variable.get("value", "") for variable in container.get("env") or ()}
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """The release that is about to be applied, as `templates/_setup.tpl` describes it.
+
+    Attributes:
+        name: The prefix of the release's object names.
+        helm_record: The Secret in which Helm stores the revision that rendered this plan.
+        explicit: The guarded values that the user has set. Their defaults are null for this reason.
+        etcd_members: The size of the bundled etcd, or 0 if it is disabled.
+        classless_claims: Maps each claim that names no StorageClass to the value that would name one.
+        tls_secret: The Secret to generate for the registry's certificate, if any.
+        admin_secret: The Secret to generate for the administrator's password, if any.
+    """
+
+    namespace: str
+    release: str
+    name: str
+    helm_record: str
+    stateful_set: dict[str, Any]
+    explicit: frozenset[str]
+    etcd_members: int
+    has_webhook: bool
+    classless_claims: dict[str, str]
+    import_secret: str
+    tls_secret: str
+    admin_secret: str
+    admin_key: str
+    labels: dict[str, str]
+
+    @property
+    def wanted(self) -> Registry:
+        return Registry(self.stateful_set)
+
+    @property
+    def kubectl(self) -> str:
+        return f"kubectl --namespace {self.namespace}"
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Cluster:
+    """The state of the cluster before the change.
+
+    Attributes:
+        running: The registry, or ``None`` if its StatefulSet does not exist.
+        has_etcd_notice: Whether a revision without a volume has moved the records to etcd.
+        has_snapshot_secret: Whether the release has a single registry without a volume, or had one until its
+            StatefulSet was deleted.
+        has_export: Whether `store.importSecret` names a Secret that contains records.
+        encryption_keys: The keys file of the running registry, if any.
+        can_bind_classless_claims: Whether a claim that names no StorageClass would get a volume.
+    """
+
+    running: Registry | None = None
+    etcd_members: int = 0
+    has_etcd_notice: bool = False
+    has_snapshot_secret: bool = False
+    has_network_policy: bool = False
+    has_export: bool = False
+    encryption_keys: bytes = b""
+    bound_claims: frozenset[str] = frozenset()
+    can_bind_classless_claims: bool = True
+
+
+class Obstacle(NamedTuple):
+    """A reason to stop. ``keep`` maps the paths of chart values to the values that avoid it."""
+
+    text: str
+    keep: Mapping[str, object] = {}

@@ -1,0 +1,46 @@
+"""Runs all checks, and explains their result to the person who runs Helm."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from typing import TYPE_CHECKING, Any
+
+import yaml
+
+from rollbook_operator.setup.core.access_checks import check_access
+from rollbook_operator.setup.core.storage_checks import check_storage
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook_operator.setup.core.release import Cluster, Obstacle, Plan
+
+
+def find_obstacles(plan: Plan, cluster: Cluster) -> list[Obstacle]:
+    return [*check_access(plan, cluster), *check_storage(plan, cluster)]
+
+
+def describe_obstacles(obstacles: Sequence[Obstacle]) -> str:
+    """List the obstacles, followed by one values file that avoids as many of them as possible.
+
+    Helm 4 prints the text as one line, with its line breaks and double quotes escaped. Commands and values
+    must therefore contain neither, so that they can still be copied.
+    """
+    paragraphs = ["Rollbook stopped before it changed anything:"]
+    keep: dict[str, Any] = {}
+    for obstacle in obstacles:
+        paragraphs.append("- " + textwrap.indent(obstacle.text, "  ").lstrip())
+        for path, value in obstacle.keep.items():
+            *parents, name = path.split(".")
+            group = keep
+            for parent in parents:
+                group = group.setdefault(parent, {})
+            group[name] = value
+    if keep:
+        paragraphs.append(
+            "If you left out a values file, pass it again. To accept a change that an unset value would cause, "
+            "set that value explicitly. To keep the current behavior, add these values to your values file:"
+        )
+        paragraphs.append("  " + yaml.safe_dump(keep, default_flow_style=True, width=math.inf).strip())
+    return "\n\n".join(paragraphs)
