@@ -68,6 +68,10 @@ http://localhost:8848/, run:
   export KUBECONFIG={cluster.kubeconfig} PATH={cluster.bin_dir}:$PATH
   kubectl -n {NAMESPACE} port-forward service/rollbook 8848 &
 
+Log in as nacos. This command prints the password:
+
+  kubectl -n {NAMESPACE} get secret rollbook-admin -o jsonpath={{.data.password}} | base64 --decode
+
 To query the sidecar the way an application does, and to start a rolling update, run:
 
   kubectl -n {SHOP} exec deployment/caller -c caller -- curl -s localhost:8849/services/orders

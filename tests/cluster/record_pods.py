@@ -9,9 +9,8 @@ import json
 
 from clusters import Helm, Kubectl
 from clusters.testbed import Testbed
-from scenes.release import CHART, RELEASE_NAMESPACE, ROOT, installed
+from scenes.release import RELEASE_NAMESPACE, ROOT, installed
 from scenes.stage import Stage, wait_until
-from scenes.volumes import volumes
 
 DIRECTORY = ROOT / "tests/support/registry/recorded_pods"
 NAMESPACE = "shop"
@@ -76,7 +75,7 @@ def main():
     cluster = Testbed()
     kubectl = Kubectl(cluster)
     DIRECTORY.mkdir(exist_ok=True)
-    with volumes(cluster, kubectl), installed(Helm(cluster), f"--values={CHART / 'values-nacos.yaml'}"):
+    with installed(Helm(cluster)):
         kubectl("create", "namespace", NAMESPACE)
         try:
             stage = Stage(kubectl, NAMESPACE)

@@ -18,7 +18,6 @@ from scenes.config_center import PASSWORD, SECRET, VALUES, InstalledRegistry
 from scenes.release import CHART, RELEASE_NAMESPACE, installed, uninstall, upgrade
 from scenes.stage import wait_until
 from scenes.upgrades import ALICE, STORED, fetch_stored, store_data
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
@@ -60,8 +59,6 @@ def options(request, cluster, images, kubectl):
         kubectl.apply(secret, namespace=RELEASE_NAMESPACE)
     with contextlib.ExitStack() as stack:
         stack.callback(kubectl, "delete", "secret", *secrets, namespace=RELEASE_NAMESPACE)
-        # Deleted claims do not release their volumes for reuse, so there are enough for two installations.
-        stack.enter_context(volumes(cluster, kubectl, count=13, size="8Gi"))
         yield options
 
 

@@ -11,9 +11,8 @@ import pytest
 from clusters.tools import run as run_process
 from clusters.tools import tool_env
 from scenes.java_pods import NACOS_CLIENT, PROVIDER, java_files, spring_provider
-from scenes.release import CHART, RELEASE_NAMESPACE, installed
+from scenes.release import RELEASE_NAMESPACE, installed
 from scenes.stage import Stage, wait_until
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
@@ -26,7 +25,7 @@ LAUNCHER = 'if python -c "import kopf"; then exec "$@" --server.port=none; else 
 
 @pytest.fixture(scope="module")
 def release(cluster, images, kubectl, helm):
-    with volumes(cluster, kubectl), installed(helm, f"--values={CHART / 'values-nacos.yaml'}"):
+    with installed(helm):
         yield kubectl.within(RELEASE_NAMESPACE)
 
 

@@ -16,7 +16,6 @@ from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 from scenes.config_center import InstalledRegistry
 from scenes.release import RELEASE_NAMESPACE, installed, upgrade
 from scenes.stage import POD_SECURITY, SECURITY, Stage, stream_logs, wait_until
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -25,7 +24,7 @@ PROMPTLY = 30
 
 PASSWORD = "password-of-the-remote-side"
 BRIDGE = "deployment/rollbook-bridge"
-CONFIGS = "--set=configs.enabled=true,registry.persistence.enabled=true,bridge.configs.public=import"
+CONFIGS = "--set=bridge.configs.public=import"
 
 
 def make_secret(name, data):
@@ -139,7 +138,7 @@ def install(cluster, kubectl, helm, release, remote, authority):
         f"--set=bridge.enabled=true,bridge.name=east,bridge.remote.addresses={{{remote.host}:8848}}",
         "--set=bridge.remote.credentials.existingSecret=nacos-login",
     )
-    with volumes(cluster, kubectl), contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack:
         stack.callback(release, "delete", "secrets", *secrets)
         yield lambda *more: stack.enter_context(installed(helm, *values, *more))
 
@@ -248,7 +247,7 @@ def test_the_bridge_works_with_tls_logins_and_roles_and_skips_reserved_services(
     remote.register("payments")
     install(
         CONFIGS,
-        "--set=tls.existingSecret=registry-tls,registry.nacos.auth=true,registry.serviceRoles=true",
+        "--set=tls.existingSecret=registry-tls",
         f"--set=bridge.remote.addresses={{https://{remote.host}:8848}}",
         "--set=bridge.remote.tls.existingSecret=nacos-ca",
         f"--set=kubernetesNamespaces={{{stage.namespace}=public/orders,pay=public/payments}}",

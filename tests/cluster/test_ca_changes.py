@@ -22,7 +22,6 @@ from scenes.cert_manager import cert_manager
 from scenes.config_center import PASSWORD
 from scenes.release import CHART, RELEASE_NAMESPACE, installed, upgrade
 from scenes.stage import Stage, wait_until
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
@@ -206,7 +205,6 @@ def test_production_values_with_three_replicas_follow_a_change_of_ca(shop, autho
     shop.put_secret("rollbook-keys", {"keys": base64.b64encode(os.urandom(32)).decode()})
     shop.put_secret("rollbook-tls", first.secret_data(HOST))
     shop.put_secret("other-tls", third.secret_data(HOST))
-    shop.stack.enter_context(volumes(shop.cluster, shop.kubectl))
     values = [*(f"--values={CHART}/values-{name}.yaml" for name in ("production", "ha")), *etcd.SLOW_DISK]
     shop.start(*values, OWN_SECRET)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import re
 import socket
 import sys
 import time
@@ -22,7 +21,7 @@ from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 from clusters.tools import CommandError, run, tool_env
 from scenes.callers import failed_requests, start_traffic
 from scenes.config_center import PASSWORD, config_center, md5, yaml_of_size
-from scenes.release import CHART, RELEASE_NAMESPACE
+from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import IMAGE, SCRIPTS, SECURITY, Stage, stream_logs, wait_until
 from sdks import Sdk
 
@@ -34,7 +33,7 @@ every_size = pytest.mark.parametrize("size", SIZES.values(), ids=SIZES)
 
 @pytest.fixture(scope="module")
 def registry(cluster, images, kubectl, helm):
-    with config_center(cluster, kubectl, helm, f"--values={CHART / 'values-nacos-auth.yaml'}") as registry:
+    with config_center(cluster, kubectl, helm) as registry:
         yield registry
 
 
@@ -290,34 +289,6 @@ def environment(cluster, tmp_path):
         "ROLLBOOKCONFIG": str(tmp_path / "contexts.json"),
         "no_proxy": "*",
     }
-
-
-@pytest.mark.thorough
-async def test_the_commands_in_helms_notes_work(registry, helm, environment):
-    registry.call("PUT", "/services/from-the-notes/settings", "{}")
-    notes = helm("get", "notes", "rollbook", f"--namespace={RELEASE_NAMESPACE}")
-    # Port 8848 may be in use on this machine.
-    port = free_port()
-    notes = notes.replace("localhost:8848", f"localhost:{port}").replace(" 8848 &", f" {port}:8848")
-
-    def start(pattern):
-        [command] = re.findall(rf"^  (.*{pattern}.*)$", notes, re.MULTILINE)
-        return TerminalProcess("bash", "-c", f"exec {command}", columns=200, **environment)
-
-    async with start("port-forward") as forwarding:
-        await forwarding.shows("Forwarding from")
-        for pattern, expected in (
-            ("rollout status", "successfully rolled out"),
-            ("curl -u", "from-the-notes"),
-            ("rollbook login", "Logged in"),
-            ("rollbook get", "from-the-notes"),
-        ):
-            async with start(pattern) as terminal:
-                if pattern in {"curl -u", "rollbook login"}:
-                    await terminal.shows("assword")
-                    terminal.type(f"{PASSWORD}\n")
-                await terminal.shows(expected)
-                assert await terminal.process.wait() == 0
 
 
 @pytest.mark.thorough

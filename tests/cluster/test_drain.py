@@ -11,12 +11,11 @@ import pytest
 from tests.support.timeouts import LONG_TIMEOUT
 
 from scenes.callers import count_successes, failed_requests, start_traffic
+from scenes.config_center import InstalledRegistry
 from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import stream_logs, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough]
-
-REGISTRY = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-0:8848/proxy"
 
 
 def deploy_shop(stage, service="orders", *, replicas=2, **more):
@@ -31,7 +30,7 @@ def find_drain_event(lines):
 
 def event_reasons(kubectl, pod, service="orders"):
     """Return the reasons of the registry events for a pod's instance, oldest first."""
-    events = json.loads(kubectl("get", "--raw", f"{REGISTRY}/services/{service}/events"))["events"]
+    events = json.loads(InstalledRegistry(kubectl).call("GET", f"/services/{service}/events"))["events"]
     return [event["reason"] for event in reversed(events) if event["key"].endswith(pod["metadata"]["uid"])]
 
 

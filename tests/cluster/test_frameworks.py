@@ -21,7 +21,6 @@ from scenes.config_center import PASSWORD, InstalledRegistry
 from scenes.java_pods import java_command, java_files
 from scenes.release import CHART, RELEASE_NAMESPACE, installed
 from scenes.stage import IMAGE, Stage
-from scenes.volumes import volumes
 from sdks import BUILDS, MissingError
 from sdks.frameworks import (
     APPLICATION_LEVEL,
@@ -54,7 +53,7 @@ def install(cluster, images, kubectl, helm):
         registry.wait_until_ready()
         return registry.address
 
-    with volumes(cluster, kubectl), contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack:
         yield install
 
 

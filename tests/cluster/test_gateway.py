@@ -26,7 +26,6 @@ from clusters import UnsupportedError, testbed
 from scenes.config_center import PASSWORD
 from scenes.release import CHART, RELEASE_NAMESPACE, installed
 from scenes.stage import wait_until
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(900)]
 only_with_tls = pytest.mark.parametrize("gateway", ["tls"], indirect=True)
@@ -137,7 +136,7 @@ def release(kubectl):
 
 @pytest.fixture(scope="module", params=["tls", "plaintext"])
 def gateway(request, traefik, cluster, images, release, helm, tmp_path_factory):
-    """Install the guide's example, either with the production values or with logins alone."""
+    """Install the guide's example, either with the production values or with the defaults."""
     directory = tmp_path_factory.mktemp("registry")
     example = next(block.text for block in blocks(GUIDE) if "HTTPRoute" in block.text)
     values = yaml.safe_load(example.replace("rollbook.rollbook.svc", REGISTRY_HOST))
@@ -145,9 +144,7 @@ def gateway(request, traefik, cluster, images, release, helm, tmp_path_factory):
     if request.param == "tls":
         options = [f"--values={CHART / 'values-production.yaml'}", "--set=tls.existingSecret=rollbook-tls"]
     else:
-        options = [
-            "--set=registry.nacos.auth=true,registry.nacos.adminPassword.existingSecret=rollbook-admin"
-        ]
+        options = ["--set=registry.nacos.adminPassword.existingSecret=rollbook-admin"]
         values["extraObjects"] = [item for item in values["extraObjects"] if item["kind"] == "HTTPRoute"]
     (directory / "values.yaml").write_text(yaml.safe_dump(values))
     data = {
@@ -159,7 +156,6 @@ def gateway(request, traefik, cluster, images, release, helm, tmp_path_factory):
     release.apply(*(manifest("Secret", name, stringData=fields) for name, fields in data.items()))
     with contextlib.ExitStack() as stack:
         stack.callback(release, "delete", "secret", *data)
-        stack.enter_context(volumes(cluster, release))
         stack.enter_context(installed(helm, *options, f"--values={directory / 'values.yaml'}"))
         yield traefik
 

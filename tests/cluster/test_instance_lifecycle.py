@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import base64
 import itertools
 import json
-import lzma
 import signal
 import time
 
 import pytest
 from tests.support.timeouts import LONG_TIMEOUT
 
-from rollbook_registry.discovery.snapshots.core.snapshot_format import decode_snapshot
 from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import IMAGE, stream_logs, wait_until
 
@@ -41,7 +38,8 @@ def _metric(stage, kubectl, name):
 
 
 def test_annotated_pods_are_discoverable_through_another_pods_sidecar(stage, kubectl):
-    pods = kubectl.json("-n", RELEASE_NAMESPACE, "get", "pods")["items"]
+    selector = "--selector=app.kubernetes.io/component!=setup"
+    pods = kubectl.json("-n", RELEASE_NAMESPACE, "get", "pods", selector)["items"]
     parts = {p["metadata"]["labels"]["app.kubernetes.io/component"] for p in pods}
     assert {"registry", "operator", "webhook"} <= parts
     for pod in pods:
@@ -361,13 +359,6 @@ def test_instances_and_their_health_survive_a_registry_crash(stage, kubectl):
     stage.wait_for_rollout("orders")
     stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 3, "all healthy", 30)
     before = stage.last("caller")
-    # The new registry restores its instances from the snapshot Secret, which can be 30 seconds old. Without
-    # this wait, it could briefly serve the previous test's instances.
-    wait_until(
-        lambda: _read_saved_health(kubectl, "orders") == set(before.items()),
-        what="the Secret contains the current instances",
-        every=1.0,
-    )
     since = time.time()
     kubectl("-n", RELEASE_NAMESPACE, "delete", "pod", "rollbook-registry-0", "--grace-period=0", "--force")
 
@@ -394,22 +385,12 @@ def test_instances_and_their_health_survive_a_registry_crash(stage, kubectl):
     time.sleep(2 * HEARTBEAT_INTERVAL)  # Observe a few more heartbeats.
     states = [s for s in stage.seen("caller") if s.t >= since]
     assert all(s.instances == before for s in states), [s.instances for s in states if s.instances != before]
-    _, answer = stage.request("caller", f"{REGISTRY}/services/orders")
+    identity = {"Authorization": f"Bearer {stage.token('caller')}"}
+    _, answer = stage.request("caller", f"{REGISTRY}/services/orders", **identity)
     assert {i["ip"]: i["healthy"] for i in answer["instances"]} == before, "the new registry lists them all"
     # `rollbook diff` exits with status 1 if the registry and the pods are out of sync.
     diff = ("exec", "deployment/rollbook-operator", "--", "rollbook", "diff")
     assert "No differences found in" in kubectl("-n", RELEASE_NAMESPACE, *diff)
-
-
-def _read_saved_health(kubectl, service):
-    data = kubectl.json("-n", RELEASE_NAMESPACE, "get", "secret", "rollbook-snapshot")["data"]
-    snapshot = decode_snapshot(lzma.decompress(base64.b64decode(data["snapshot.xz"])))
-    return {
-        (record.entry.ip, not record.down and record.entry.ready is not False)
-        for _, write in snapshot.leases
-        for record in write.put
-        if record.entry.service == service
-    }
 
 
 def _staleness(stage, since):

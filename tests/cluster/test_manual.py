@@ -15,7 +15,6 @@ from clusters.tools import run, tool_env
 from rollbook_operator.core.resource_kinds import API_GROUP, ResourceKind
 from scenes import etcd
 from scenes.stage import wait_until
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -54,11 +53,10 @@ def tutorial(shell, cluster, kubectl):
     end = [step.text for step in steps].index(CLEAN_UP)
     # The tutorial starts from an empty cluster, and earlier releases leave their definitions behind.
     kubectl("delete", "crd", *(f"{kind.value}.{API_GROUP}" for kind in ResourceKind), "--ignore-not-found")
-    with volumes(cluster, kubectl, "rollbook"):
-        try:
-            yield [(step, shell(step.text)) for step in steps[:end]]
-        finally:
-            shell("\n".join(step.text for step in steps[end:]))
+    try:
+        yield [(step, shell(step.text)) for step in steps[:end]]
+    finally:
+        shell("\n".join(step.text for step in steps[end:]))
 
 
 @pytest.mark.thorough

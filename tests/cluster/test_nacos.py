@@ -1,7 +1,7 @@
 """Tests that official Nacos clients and annotated pods can share a registry on Kubernetes.
 
 The clients run directly on the node, like applications that have not been migrated yet. They are configured
-with only the registry's address.
+with only the registry's address, a username, and a password.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import time
 import pytest
 from tests.support.timeouts import LONG_TIMEOUT
 
-from scenes.release import RELEASE_NAMESPACE
+from scenes.release import RELEASE_NAMESPACE, read_login
 from scenes.stage import stream_logs, wait_until
 from sdks import Sdk, entry
 
@@ -27,7 +27,7 @@ def connect(rollbook, kubectl, tmp_path):
     kubectl.require_routes()
     pod = kubectl.json("-n", RELEASE_NAMESPACE, "get", "pod", "rollbook-registry-0")
     server = f"{pod['status']['podIP']}:8848"
-    return lambda kind, **options: Sdk(kind, server, tmp_path / kind, **options)
+    return lambda kind, **options: Sdk(kind, server, tmp_path / kind, **read_login(kubectl), **options)
 
 
 @pytest.fixture

@@ -1,14 +1,15 @@
 """With `rollbook.io/nacos-client`, a Spring Cloud application receives calls only while its pod is ready.
 
 A Spring Cloud Gateway calls the providers continuously, with the default load balancer and without retries.
-The chart has its default values. Dubbo needs other values, so its tests are in `test_nacos_clients_dubbo.py`.
+The chart has its default values, so applications without the annotation log in.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from scenes.java_pods import java_files, spring_gateway, spring_provider, under_load
+from scenes.java_pods import java_files, spring_gateway, spring_login, spring_provider, under_load
+from scenes.release import read_login
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -26,8 +27,11 @@ def spring(files, stage):
     """Return a function that puts providers and a gateway with the given annotations under load."""
 
     def spring(annotations, **options):
-        provider = spring_provider(files, annotations, stage.namespace, **options)
-        return under_load(stage, provider, spring_gateway(files, annotations, stage.namespace))
+        login = {} if annotations else spring_login(read_login(stage.kubectl))
+        provider = spring_provider(files, annotations, stage.namespace, properties=login, **options)
+        return under_load(
+            stage, provider, spring_gateway(files, annotations, stage.namespace, properties=login)
+        )
 
     return spring
 
@@ -61,7 +65,8 @@ def test_calls_fail_without_the_annotation(spring):
 
 @pytest.mark.thorough
 def test_calls_reach_a_starting_provider_if_only_the_gateway_is_annotated(files, stage):
-    provider = spring_provider(files, {}, stage.namespace, replicas=1)
+    login = spring_login(read_login(stage.kubectl))
+    provider = spring_provider(files, {}, stage.namespace, replicas=1, properties=login)
     with under_load(stage, provider, spring_gateway(files, ANNOTATED, stage.namespace)) as load:
         load.roll()
     assert load.problems()["gateway", "before ready"] > 0

@@ -17,7 +17,6 @@ from scenes.java_pods import dubbo_consumers, dubbo_provider, java_files, under_
 from scenes.production import production_release
 from scenes.release import CHART, RELEASE_NAMESPACE, installed
 from scenes.stage import Stage, wait_until
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
@@ -36,11 +35,11 @@ def dubbo(files, cluster, images, kubectl, helm, namespace):
     """Return a function that installs the chart, and puts two providers and the consumers under load."""
 
     def dubbo(annotations, *options):
-        stack.enter_context(installed(helm, f"--values={CHART / 'values-nacos.yaml'}", *options))
+        stack.enter_context(installed(helm, *options))
         provider = dubbo_provider(files, annotations, replicas=2)
         return under_load(Stage(kubectl, namespace), provider, *dubbo_consumers(files, annotations))
 
-    with volumes(cluster, kubectl), contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack:
         yield dubbo
 
 
@@ -88,7 +87,7 @@ def test_dubbo_starts_without_a_restart_in_the_public_namespace_with_the_documen
 
 
 def test_dubbo_calls_fail_without_the_annotation(dubbo):
-    with dubbo({}) as load:
+    with dubbo({}, f"--values={CHART / 'values-nacos.yaml'}") as load:
         assert load.fail_readiness() == set(load.callers)
         assert not load.problems()
         load.roll()

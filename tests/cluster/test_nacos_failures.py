@@ -14,7 +14,6 @@ from tests.support.timeouts import TIMEOUT
 from websockets.sync.client import connect
 
 from rollbook.protocol import CLIENT_HEADER
-from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER
 from rollbook_common.net import nacos_relay
 from scenes.java_pods import (
     CALLER_PORT,
@@ -29,17 +28,15 @@ from scenes.java_pods import (
     spring_provider,
     under_load,
 )
-from scenes.release import CHART, RELEASE_NAMESPACE, installed, stopped, upgrade
+from scenes.release import OPEN, RELEASE_NAMESPACE, installed, stopped
 from scenes.stage import Stage, wait_until
-from scenes.upgrades import build_revision
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
-VALUES = f"--values={CHART / 'values-nacos.yaml'}"
-WITHOUT_VOLUME = "--set=registry.persistence.enabled=false,configs.persistenceRequired=false"
+WITHOUT_VOLUME = (
+    "--set=registry.persistence.enabled=false,configs.enabled=true,configs.persistenceRequired=false"
+)
 REGISTRY, OPERATOR = "statefulset/rollbook-registry", "deployment/rollbook-operator"
-REVISION_WITH_GUARD = "13b0baa3"
 
 RESTORED_INSTANCE_TIMEOUT = 45
 """Seconds for which a restored instance stays healthy without its client, with the default settings."""
@@ -64,8 +61,8 @@ def files(cluster, tmp_path_factory):
 
 @pytest.fixture
 def install(cluster, images, kubectl, helm):
-    with volumes(cluster, kubectl), contextlib.ExitStack() as stack:
-        yield lambda *more, **options: stack.enter_context(installed(helm, VALUES, *more, **options))
+    with contextlib.ExitStack() as stack:
+        yield lambda *more, **options: stack.enter_context(installed(helm, *more, **options))
 
 
 def keep_calling_until(load, timestamp):
@@ -142,24 +139,6 @@ def test_calls_recover_when_a_pod_stops_while_its_sidecar_or_the_registry_is_dow
     assert without_registry < RESTORED_INSTANCE_TIMEOUT + 5
 
 
-def test_pods_with_a_drain_guard_keep_working_through_the_upgrade(
-    files, install, cluster, kubectl, helm, namespace, tmp_path
-):
-    def has_guard():
-        (pod,) = load.stage.pods(PROVIDER)
-        return GUARD_CONTAINER in [container["name"] for container in pod["spec"]["initContainers"]]
-
-    chart = build_revision(cluster, REVISION_WITH_GUARD, tmp_path)
-    install(f"--set-string=image.tag={REVISION_WITH_GUARD}", chart=chart)
-    with under_load(Stage(kubectl, namespace), *spring(files, 1)) as load:
-        assert has_guard()
-        upgrade(helm, VALUES)
-        load.kill_sidecar(cluster, PROVIDER)
-        load.roll()
-        assert not has_guard()
-    assert not load.problems()
-
-
 def test_pod_behind_a_proxy_registers_and_is_protected_while_the_operator_is_down(
     install, kubectl, namespace
 ):
@@ -178,7 +157,7 @@ def test_pod_behind_a_proxy_registers_and_is_protected_while_the_operator_is_dow
     def find_address(name, namespace=namespace):
         return kubectl.json("get", "pod", name, namespace=namespace)["status"]["podIP"]
 
-    install()
+    install(OPEN)
     stage, registry = Stage(kubectl, namespace), find_address("rollbook-registry-0", RELEASE_NAMESPACE)
     stage.wait_for_webhook()
     with stopped(kubectl, OPERATOR):

@@ -25,9 +25,8 @@ from scenes.java_pods import (
     under_load,
 )
 from scenes.production import published
-from scenes.release import CHART, RELEASE_NAMESPACE, installed, stopped
+from scenes.release import RELEASE_NAMESPACE, installed, stopped
 from scenes.stage import IMAGE, Stage, wait_until
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
@@ -41,8 +40,7 @@ OLD_BUILD = "actuator-2.2"
 
 @pytest.fixture(scope="module")
 def release(cluster, images, kubectl, helm):
-    values = (f"--values={CHART / 'values-nacos.yaml'}", "--set=replacedNacosServers={nacos.infra.svc}")
-    with volumes(cluster, kubectl), installed(helm, *values):
+    with installed(helm, "--set=replacedNacosServers={nacos.infra.svc}"):
         yield kubectl.within(RELEASE_NAMESPACE)
 
 

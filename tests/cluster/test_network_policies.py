@@ -15,9 +15,8 @@ import pytest
 
 from clusters import UnsupportedError, testbed
 from scenes import etcd
-from scenes.release import CHART, RELEASE_NAMESPACE, installed
+from scenes.release import CHART, OPEN, RELEASE_NAMESPACE, installed
 from scenes.stage import Stage, wait_until
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(900)]
 
@@ -77,6 +76,7 @@ def shop(cluster, images, kubectl, helm):
         raise UnsupportedError(f"this test runs an enforcer on the node, which it cannot on {cluster.name}")
     etcd.load_etcd_image(cluster)
     options = [f"--values={CHART / 'values-ha.yaml'}", *etcd.SLOW_DISK, f"--set-json={json.dumps(VALUES)}"]
+    options.append(OPEN)  # Only the policies keep these tests' anonymous clients out.
     notify = {"url": f"http://receiver.{SHOP}/", "signing-secret": base64.b64encode(os.urandom(32)).decode()}
     kubectl.apply(
         manifest("Namespace", RELEASE_NAMESPACE), manifest("Namespace", SHOP, {CLIENT_LABEL: "true"})
@@ -86,7 +86,6 @@ def shop(cluster, images, kubectl, helm):
         stack.callback(kubectl, "delete", "secret", "notify", namespace=RELEASE_NAMESPACE)
         stack.callback(kubectl, "delete", "namespace", SHOP)
         stack.enter_context(cluster.network_policies_enforced())
-        stack.enter_context(volumes(cluster, kubectl, size="8Gi"))
         stack.enter_context(installed(helm, *options))
         stack.callback(kubectl.within(SHOP), "delete", "deployments,pods", "--all", "--grace-period=1")
         shop = Stage(kubectl, SHOP)

@@ -17,7 +17,7 @@ from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters.tools import CommandError, run, tool_env, until
 from rollbook import __version__
-from scenes.release import RELEASE_NAMESPACE, ROOT, uninstall
+from scenes.release import RELEASE_NAMESPACE, ROOT, delete_leftovers, uninstall
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -177,6 +177,7 @@ def test_published_chart_installs_the_images_of_its_release(shell, oci_registry,
         assert images_in(workloads) == images_tagged(oci_registry, VERSION)
     finally:
         uninstall(helm)
+        delete_leftovers(kubectl)
 
 
 @pytest.mark.thorough

@@ -30,7 +30,7 @@ from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
 from scenes.local_processes.control_plane import Pods, Watcher
 from scenes.local_processes.release_processes import ComponentProcess, Release
 from scenes.local_processes.rights_recorder import Permission, Recorder
-from scenes.release import CHART, WITH_LEGACY_NAMES, WITHOUT_RESOURCES, leftover_objects
+from scenes.release import CHART, leftover_objects
 
 pytestmark = pytest.mark.thorough
 
@@ -242,40 +242,6 @@ async def test_rbac_permissions_are_necessary_and_sufficient(
     assert recorder.denied == set(), "the chart is missing permissions"
 
 
-async def test_operator_degrades_gracefully_with_an_older_role(
-    release, recorder, kube, definitions, namespace, tmp_path
-):
-    """This happens briefly in an upgrade, and permanently with an older chart."""
-    release.upgrade(WITHOUT_RESOURCES)
-    spec = {"selector": {"matchLabels": {"app": "web"}}, "service": namespace}
-    path = f"{API_PATH}/namespaces/{namespace}/{ResourceKind.REGISTRATION.value}"
-    await kube.request("POST", path, body=make_resource(ResourceKind.REGISTRATION, "web", spec))
-    async with (
-        RegistryProcess(tmp_path) as registry,
-        Pods(kube, namespace) as pods,
-        Client(registry.address) as client,
-        Watcher(client, namespace) as seen,
-    ):
-        flags = ["--registry", registry.address, "--registry-http-port", str(registry.http_port)]
-        flags += ["--token-file", str(tmp_path / "token")]
-        await pods.create("annotated", "10.79.0.1")
-        await pods.create("chosen", "10.79.0.2", labels={"app": "web"})
-        await pods.edit("chosen", annotations=dict.fromkeys(("rollbook.io/register", "rollbook.io/service")))
-        async with ComponentProcess(
-            release, "operator", through=recorder, directory=tmp_path, more=flags
-        ) as operator:
-            await operator.wait_for_log_event("reconciled")
-            # Any kind of custom resource may have been requested first.
-            assert (
-                ".rollbook.io is forbidden"
-                in (await operator.wait_for_log_event("resources_withheld"))["error"]
-            )
-            await seen.wait_for_state({"10.79.0.1:8080": True})
-            release.upgrade(CHART, *webhook_scope(namespace))
-            await operator.wait_for_log_event("resources_not_withheld")
-            await seen.wait_for_state({"10.79.0.1:8080": True, "10.79.0.2:8080": True})
-
-
 @pytest.mark.parametrize("may_watch_crds", [True, False])
 async def test_crds_can_be_installed_and_deleted_while_the_operator_runs(
     release, recorder, kube, kubectl, definitions, namespace, tmp_path, may_watch_crds
@@ -352,7 +318,6 @@ async def test_upgrades_keep_the_certificate_and_uninstalling_leaves_nothing(
         hook, *_ = (await kube.get(configuration))["webhooks"]
         return hook["clientConfig"]["caBundle"], (await kube.get(secret))["data"]
 
-    release.upgrade(WITHOUT_RESOURCES)
     release.upgrade(CHART, *webhook_scope(namespace))
     async with (
         RegistryProcess(tmp_path) as registry,
@@ -550,35 +515,8 @@ async def test_an_injected_sidecar_meets_the_namespaces_policies(webhook_process
     assert made["spec"]["initContainers"][0]["resources"]["limits"] == {"cpu": "200m", "memory": "256Mi"}
 
 
-def test_an_upgrade_keeps_the_names_of_cluster_wide_objects(helm, kubectl, namespace):
-    """A new webhook configuration would have no CA bundle until its webhook runs."""
-    name = f"rb-{secrets.token_hex(3)}"
-    given = ("upgrade", "--install", name)
-    more = ("--set", f"fullnameOverride={name}", *webhook_scope("none"))
-    new = (str(CHART), *more, "--set", "crds.install=false")
-    kinds = "clusterrole,clusterrolebinding,mutatingwebhookconfiguration"
-
-    def object_uids():
-        selected = ("-l", f"app.kubernetes.io/instance={name}", "-o", "jsonpath={.items[*].metadata.uid}")
-        return set(kubectl("get", kinds, *selected).split())
-
-    try:
-        helm(*given, str(WITH_LEGACY_NAMES), *more, namespace=namespace)
-        before = object_uids()
-        helm(*given, *new, namespace=namespace)
-        assert before
-        assert before <= object_uids()
-        helm("uninstall", name, "--wait", namespace=namespace)
-        helm(*given, *new, namespace=namespace)
-        names = kubectl("get", kinds, "-l", f"app.kubernetes.io/instance={name}", "-o", "name").split()
-        assert names
-        assert all(item.endswith(f".{namespace}") for item in names)
-    finally:
-        helm("uninstall", name, "--ignore-not-found", namespace=namespace)
-
-
 def test_a_new_installation_gets_a_larger_volume_and_an_upgrade_keeps_its_size(release, helm, kubectl):
-    values = ("--values", str(CHART / "values-nacos.yaml"), *webhook_scope("none"))
+    values = (*webhook_scope("none"), "--set=registry.persistence.enabled=true")
 
     def size():
         path = "jsonpath={.spec.volumeClaimTemplates[0].spec.resources.requests.storage}"
@@ -591,7 +529,7 @@ def test_a_new_installation_gets_a_larger_volume_and_an_upgrade_keeps_its_size(r
     release.uninstall()
     kubectl("delete", "persistentvolumeclaims", "--all", namespace=release.name)
 
-    release.upgrade(WITHOUT_RESOURCES, "--set", "registry.persistence.enabled=true")
+    release.upgrade(CHART, *values, "--set", "registry.persistence.size=1Gi")
     release.upgrade(CHART, *values)
     assert size() == "1Gi"
 

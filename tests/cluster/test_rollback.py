@@ -10,9 +10,8 @@ from clusters import Helm
 from clusters.tools import CommandError
 from scenes import etcd
 from scenes.config_center import VALUES, config_center, md5
-from scenes.release import RELEASE_NAMESPACE, installed, roll_back, upgrade
+from scenes.release import OPEN, RELEASE_NAMESPACE, WITHOUT_VOLUME, installed, roll_back, upgrade
 from scenes.stage import Stage, wait_until
-from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1500)]
 
@@ -103,19 +102,19 @@ def test_configurations_survive_rollbacks_and_moves_between_sqlite_and_etcd(
 def test_a_registry_without_a_volume_does_not_start_empty_after_a_rollback(cluster, release, kubectl, helm):
     record = json.dumps({"key": "namespace/shop", "value": {"title": "Written in etcd"}})
     notice = ("get", "configmap/rollbook-records-moved", "--ignore-not-found")
-    with volumes(cluster, kubectl), installed(helm, *SMALL):
-        upgrade(helm, *ETCD)
+    with installed(helm, *SMALL, WITHOUT_VOLUME):
+        upgrade(helm, *ETCD, WITHOUT_VOLUME)
         records(release, "import", given=record)
         roll_back(helm, 1)
         assert "delete configmap rollbook-records-moved" in wait_for_refusal(release)
         with pytest.raises(CommandError, match="rolled back to a revision without it"):
-            upgrade(helm, *SMALL)
-        upgrade(helm, *ETCD)
+            upgrade(helm, *SMALL, WITHOUT_VOLUME)
+        upgrade(helm, *ETCD, WITHOUT_VOLUME)
         assert "Written in etcd" in records(release, "export")
 
         # Leaving etcd deliberately removes the notice.
         release("delete", "statefulset/rollbook-etcd")
-        upgrade(helm, *SMALL)
+        upgrade(helm, *SMALL, WITHOUT_VOLUME)
         assert release(*notice) == ""
         roll_back(helm, 2)
         assert release(*notice) != ""
@@ -125,7 +124,7 @@ def test_a_registry_without_a_volume_does_not_start_empty_after_a_rollback(clust
 @pytest.mark.parametrize("program", ["helm3", "helm"])
 def test_helm_scales_down_to_one_registry_and_up_again(cluster, images, kubectl, program):
     helm, release = Helm(cluster, program), kubectl.within(RELEASE_NAMESPACE)
-    values = ("--set", "store.required=false,webhook.enabled=false,registry.drainSeconds=0")
+    values = ("--set", "store.required=false,webhook.enabled=false,registry.drainSeconds=0", OPEN)
 
     def first_pod():
         return release.json("get", "pod/rollbook-registry-0")["metadata"]["uid"]
@@ -144,7 +143,7 @@ def test_helm_scales_down_to_one_registry_and_up_again(cluster, images, kubectl,
 
 def test_force_conflicts_recovers_from_kubectl_scale(images, kubectl, helm):
     release = kubectl.within(RELEASE_NAMESPACE)
-    values = ("--set", "store.required=false,webhook.enabled=false,registry.drainSeconds=0")
+    values = ("--set", "store.required=false,webhook.enabled=false,registry.drainSeconds=0", OPEN)
     with installed(helm, *values, *THREE):
         release("scale", REGISTRY, "--replicas=1")
         upgrade(helm, *values)

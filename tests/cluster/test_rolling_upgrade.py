@@ -21,14 +21,18 @@ from scenes import etcd
 from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5
 from scenes.lookups import Lookups
-from scenes.release import CHART, LATEST_RELEASE, RELEASE_NAMESPACE, roll_back, upgrade
+from scenes.release import CHART, PREVIOUS_RELEASE, RELEASE_NAMESPACE, WITHOUT_VOLUME, roll_back, upgrade
 from scenes.stage import Stage, wait_until
 from scenes.upgrades import ALICE, STORED, build_revision, fetch_stored, image_tags, store_data
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1800)]
 
-PREVIOUS_VERSION = LATEST_RELEASE or "75a4643e"
-HA = (*etcd.SLOW_DISK, "--set", "registry.persistence.enabled=false")
+HA = (
+    *etcd.SLOW_DISK,
+    *(WITHOUT_VOLUME, "--set=configs.enabled=true,registry.nacos.auth=true,registry.serviceRoles=false"),
+)
+WITHOUT_TLS = "--set=tls.generate=false"
+"""A sidecar that uses TLS could not connect after the rollback to a release without it."""
 COUNTER = "orders-counter.txt"
 
 
@@ -78,11 +82,10 @@ class Publisher(threading.Thread):
 
 @pytest.fixture
 def registry(cluster, images, kubectl, helm, tmp_path):
-    chart = build_revision(cluster, PREVIOUS_VERSION, tmp_path)
+    chart = build_revision(cluster, PREVIOUS_RELEASE, tmp_path)
     etcd.load_etcd_image(cluster)
-    tag = ("--set-string", f"image.tag={PREVIOUS_VERSION}")
-    # Omit `defaultCpuRequest`, because the previous chart does not accept it and already requests little CPU.
-    options = [f"--values={chart}/values-ha.yaml", *(each for each in HA if "defaultCpuRequest" not in each)]
+    tag = ("--set-string", f"image.tag={PREVIOUS_RELEASE}")
+    options = [f"--values={chart}/values-ha.yaml", *HA]
     with config_center(cluster, kubectl, helm, *options, *tag, chart=chart) as registry:
         yield registry
 
@@ -149,11 +152,13 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
     stage.pod("reader", "orders.py", {"rollbook.io/configs": f"{COUNTER}?"})
     stage.wait_for_instances("watcher", lambda seen: sum(seen.values()) == 3, "three healthy instances", 120)
     callers = start_traffic(stage)
-    assert image_tags(kubectl.json("get", "pods", namespace=namespace)["items"]) == {PREVIOUS_VERSION}
+    assert image_tags(kubectl.json("get", "pods", namespace=namespace)["items"]) == {PREVIOUS_RELEASE}
     instances, states_seen = stage.last("watcher"), len(stage.seen("watcher"))
 
-    with Publisher(registry) as publisher, Lookups(registry.address.partition(":")[0], "orders") as lookups:
-        change_version(lambda: upgrade(helm, *VALUES, f"--values={CHART}/values-ha.yaml", *HA), "dev", paths)
+    with Publisher(registry) as publisher, Lookups(registry, "orders") as lookups:
+        change_version(
+            lambda: upgrade(helm, *VALUES, f"--values={CHART}/values-ha.yaml", *HA, WITHOUT_TLS), "dev", paths
+        )
         restart_etcd(kubectl)
         paths += write_records(registry, "before-rollback")
         # Pods that start after the upgrade keep their newer sidecars after the rollback.
@@ -161,7 +166,7 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
         stage.caller("newer", "orders", way="proxy")
         assert image_tags([kubectl.json("get", "pod/newer", namespace=namespace)]) == {"dev"}
         callers = (*callers, "newer")
-        change_version(lambda: roll_back(helm, 1, "--wait"), PREVIOUS_VERSION, paths)
+        change_version(lambda: roll_back(helm, 1, "--wait"), PREVIOUS_RELEASE, paths)
 
     assert (publisher.failed, lookups.failed, failed_requests(stage, callers)) == ([], [], [])
     assert lookups.lists == [{(f"{ip}:8080", True) for ip in instances}]

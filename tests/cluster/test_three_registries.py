@@ -6,18 +6,15 @@ import asyncio
 import contextlib
 import json
 import re
-import urllib.parse
-import urllib.request
 
 import pytest
-from tests.support.timeouts import TIMEOUT
 
 from clusters.tools import CommandError
 from scenes import etcd
+from scenes.config_center import InstalledRegistry
 from scenes.lookups import Lookups
-from scenes.release import CHART, RELEASE_NAMESPACE, uninstall, upgrade
+from scenes.release import CHART, RELEASE_NAMESPACE, delete_leftovers, read_login, run_cli, uninstall, upgrade
 from scenes.stage import wait_until
-from scenes.volumes import volumes
 from sdks import Sdk, entry
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough]
@@ -30,9 +27,9 @@ REGISTRY = "statefulset/rollbook-registry"
 def single_registry(rollbook, cluster, kubectl, helm):
     """A release with one registry, on a cluster that can run etcd."""
     etcd.load_etcd_image(cluster)
-    with volumes(cluster, kubectl):
-        yield
-        uninstall(helm)
+    yield
+    uninstall(helm)
+    delete_leftovers(kubectl)
     upgrade(helm)  # Later tests expect the default installation.
 
 
@@ -45,10 +42,8 @@ def three_registries(single_registry, kubectl, helm):
 
 
 @pytest.fixture
-def address(rollbook, kubectl):
-    """The registry Service's cluster IP."""
-    kubectl.require_routes()
-    return kubectl.json("get", "service", "rollbook", namespace=RELEASE_NAMESPACE)["spec"]["clusterIP"]
+def registry(rollbook, kubectl):
+    return InstalledRegistry(kubectl)
 
 
 def exec_in_registry(kubectl, *command, ordinal=0, given=None):
@@ -59,19 +54,13 @@ def exec_in_registry(kubectl, *command, ordinal=0, given=None):
     )
 
 
-def register_persistent_instance(address, service, ip):
-    """Register a persistent instance through the Nacos API, which needs no login here."""
-    query = urllib.parse.urlencode({"serviceName": service, "ip": ip, "port": 80, "ephemeral": "false"})
-    request = urllib.request.Request(f"http://{address}:8848/nacos/v1/ns/instance?{query}", method="POST")
-    with urllib.request.urlopen(request, timeout=TIMEOUT) as answer:
-        assert answer.read() == b"ok"
+def register_persistent_instance(kubectl, service, ip):
+    run_cli(kubectl, "register", service, f"{ip}:80")
 
 
 def ips_on_replica(kubectl, ordinal, service):
-    pod = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-{ordinal}:8848"
-    return [
-        i["ip"] for i in json.loads(kubectl("get", "--raw", f"{pod}/proxy/services/{service}"))["instances"]
-    ]
+    listed = InstalledRegistry(kubectl).replica(ordinal).call("GET", f"/services/{service}")
+    return [instance["ip"] for instance in json.loads(listed)["instances"]]
 
 
 def secret(kubectl):
@@ -88,24 +77,22 @@ def assert_none_missing(stage, caller, ips):
 
 
 def test_scaling_from_one_registry_to_three_keeps_durable_records(
-    single_registry, stage, kubectl, helm, address
+    single_registry, stage, kubectl, helm, registry
 ):
     stage.orders("orders", replicas=3)
     stage.caller("caller", "orders")
     stage.wait_for_rollout("orders")
     stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 3, "three healthy orders", 60)
     ips = stage.ips("orders")
-    register_persistent_instance(address, "printers", "127.9.8.7")
+    register_persistent_instance(kubectl, "printers", "127.9.8.7")
 
     with pytest.raises(CommandError, match=r"the same values plus --set registry\.replicas=1"):
         upgrade(helm, *HA)
-    records = exec_in_registry(kubectl, "rollbook-records", "export")
     upgrade(helm, *HA, "--set", "registry.replicas=1")
-    exec_in_registry(kubectl, "rollbook-records", "import", given=records)
     # Right after its restart, the single registry lists only the clients that have reconnected so far.
     whole = frozenset((f"{ip}:8080", True) for ip in ips)
-    wait_until(lambda: Lookups(address, "orders").fetch() == whole, what="all clients reconnect")
-    with Lookups(address, "orders") as plain, Lookups(address, "printers") as persistent:
+    wait_until(lambda: Lookups(registry, "orders").fetch() == whole, what="all clients reconnect")
+    with Lookups(registry, "orders") as plain, Lookups(registry, "printers") as persistent:
         upgrade(helm, *HA)
     for lookups in (plain, persistent):
         assert lookups.failed == []
@@ -121,7 +108,7 @@ def test_scaling_from_one_registry_to_three_keeps_durable_records(
 
 
 async def test_upgrading_the_image_under_load_loses_no_instance(
-    three_registries, cluster, stage, kubectl, helm, address, tmp_path
+    three_registries, cluster, stage, kubectl, helm, registry, tmp_path
 ):
     await asyncio.to_thread(cluster.build_images, CHART.parents[1], {"rollbook/registry:next": "registry"})
     await asyncio.to_thread(stage.orders, "orders", replicas=3)
@@ -134,18 +121,20 @@ async def test_upgrading_the_image_under_load_loses_no_instance(
     before = {p["metadata"]["uid"] for p in registries(kubectl)}
     async with contextlib.AsyncExitStack() as stack:
         clients = {
-            kind: await stack.enter_async_context(Sdk(kind, f"{address}:8848", tmp_path / kind))
+            kind: await stack.enter_async_context(
+                Sdk(kind, registry.address, tmp_path / kind, **read_login(kubectl))
+            )
             for kind in ("python", "node")
         }
         for number, client in enumerate(clients.values()):
             await client.register("carts", entry(9000 + number))
             await client.subscribe("orders")
             await client.sees("orders", lambda seen: len(seen.hosts) == 3)
-        with Lookups(address, "carts") as carts:
+        with Lookups(registry, "carts") as carts:
             await asyncio.to_thread(
                 wait_until, lambda: carts.lists and len(carts.lists[-1]) == 2, what="both carts", seconds=20
             )
-        with Lookups(address, "orders") as orders, Lookups(address, "carts") as carts:
+        with Lookups(registry, "orders") as orders, Lookups(registry, "carts") as carts:
             await asyncio.to_thread(upgrade, helm, *HA, "--set", "registry.image.tag=next")
         for client in clients.values():
             seen = client.seen("orders")
@@ -200,9 +189,9 @@ def test_new_replica_copies_thousands_of_records_from_etcd(three_registries, kub
     assert "io_error" not in log
 
 
-def test_a_node_drain_evicts_one_registry_at_a_time(three_registries, kubectl, address):
+def test_a_node_drain_evicts_one_registry_at_a_time(three_registries, kubectl, registry):
     (node,) = {p["spec"]["nodeName"] for p in registries(kubectl)}
-    with Lookups(address, "orders") as lookups:
+    with Lookups(registry, "orders") as lookups:
         try:
             with pytest.raises(CommandError, match="violate the pod's disruption budget"):
                 kubectl(
@@ -217,8 +206,8 @@ def test_a_node_drain_evicts_one_registry_at_a_time(three_registries, kubectl, a
     assert lookups.failed == []
 
 
-def test_an_etcd_member_with_a_lost_volume_is_replaced_by_two_commands(three_registries, kubectl, address):
-    register_persistent_instance(address, "scanners", "127.9.8.6")
+def test_an_etcd_member_with_a_lost_volume_is_replaced_by_two_commands(three_registries, kubectl, registry):
+    register_persistent_instance(kubectl, "scanners", "127.9.8.6")
     kubectl("delete", "pvc/data-rollbook-etcd-1", "--wait=false", namespace=RELEASE_NAMESPACE)
     kubectl("delete", "pod/rollbook-etcd-1", namespace=RELEASE_NAMESPACE)
     kubectl("rollout", "status", "statefulset/rollbook-etcd", "--timeout=120s", namespace=RELEASE_NAMESPACE)
@@ -232,7 +221,7 @@ def test_an_etcd_member_with_a_lost_volume_is_replaced_by_two_commands(three_reg
     [
         ("registry.replicas=1", r"has 3 replicas.*--set registry\.scaleDown=true"),
         ("etcd.replicas=1", r"etcd\.replicas is 1, but the installed etcd has 3 members"),
-        ("etcd.enabled=false,store.required=false", r"Export them first"),
+        ("etcd.enabled=false,store.required=false,registry.nacos.auth=false", r"Export them first"),
     ],
 )
 def test_upgrades_that_would_lose_data_are_rejected(three_registries, helm, values, message):

@@ -12,8 +12,9 @@ from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters import UnsupportedError
 from clusters.tools import CommandError
+from scenes.config_center import InstalledRegistry
 from scenes.grpc_pods import GRPC_PORT, caller, grpc_files, pod_spec
-from scenes.release import RELEASE_NAMESPACE
+from scenes.release import RELEASE_NAMESPACE, read_login
 from scenes.stage import SCRIPTS, wait_until
 from sdks import BUILDS, MissingError, Sdk
 
@@ -21,7 +22,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(120
 
 SERVICE = "split-orders"
 STABLE, CANARY = f"{SERVICE}-v1", f"{SERVICE}-v2"
-REGISTRY = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-0:8848/proxy"
 
 # Random picks fall outside this range less than once in a million samples. If the weights were not
 # recalculated when the canary scales, its share would be 13.6%. The proxy interleaves its picks evenly, so
@@ -142,14 +142,14 @@ def java(rollbook, kubectl, tmp_path):
     except MissingError as error:
         raise UnsupportedError(str(error)) from None
     pod = kubectl.json("get", "pod", "rollbook-registry-0", namespace=RELEASE_NAMESPACE)
-    return Sdk("java", f"{pod['status']['podIP']}:8848", tmp_path / "java")
+    return Sdk("java", f"{pod['status']['podIP']}:8848", tmp_path / "java", **read_login(kubectl))
 
 
 async def test_every_caller_follows_a_canary_release(files, java, stage, kubectl):
     callers = Callers(stage)
 
     def is_split():
-        listed = kubectl("get", "--raw", f"{REGISTRY}/nacos/v1/ns/instance/list?serviceName={SERVICE}")
+        listed = InstalledRegistry(kubectl).call("GET", f"/nacos/v1/ns/instance/list?serviceName={SERVICE}")
         weights = [host["weight"] for host in json.loads(listed)["hosts"] if host["healthy"]]
         return sorted(weights) == [3, 19, 19, 19]
 
@@ -196,11 +196,15 @@ async def test_every_caller_follows_a_canary_release(files, java, stage, kubectl
 
 def test_a_split_survives_the_loss_of_the_registry_while_the_operator_is_down(stage, kubectl):
     service = "split-stock"  # The previous test's policy may still exist, and would conflict with this one.
-    instances = f"{REGISTRY}/nacos/v1/ns/instance"
+
+    def call(method, path, **parameters):
+        registry = InstalledRegistry(kubectl).replica(0)
+        status, body = registry.nacos(method, path, serviceName=service, **read_login(kubectl), **parameters)
+        assert status == 200, body
+        return body
 
     def register(port):
-        query = f"serviceName={service}&ip=127.0.0.1&port={port}&metadata=version%3Dv{port}"
-        kubectl("create", "--raw", f"{instances}?{query}", "-f", "-", input="")
+        call("POST", "/ns/instance", ip="127.0.0.1", port=port, metadata=f"version=v{port}")
 
     release = kubectl.within(RELEASE_NAMESPACE)
     stage.apply(policy(0, service=service))
@@ -212,7 +216,7 @@ def test_a_split_survives_the_loss_of_the_registry_while_the_operator_is_down(st
         release("delete", "pod", "rollbook-registry-0")
         release("rollout", "status", "statefulset/rollbook-registry", f"--timeout={LONG_TIMEOUT}s")
         register(2)  # Only the canary registers with the new pod.
-        listed = json.loads(kubectl("get", "--raw", f"{instances}/list?serviceName={service}"))
+        listed = json.loads(call("GET", "/ns/instance/list"))
         assert [host["port"] for host in listed["hosts"]] == [1]
     finally:
         release("scale", "deployment/rollbook-operator", "--replicas=1")

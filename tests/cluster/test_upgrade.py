@@ -7,17 +7,27 @@ import json
 import pytest
 
 from clusters import Helm
+from clusters.tools import CommandError
 from rollbook_registry.storage.generated_records import CLAIM_KEY
 from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5, yaml_of_size
-from scenes.release import LATEST_RELEASE, RELEASE_NAMESPACE, upgrade
+from scenes.release import PREVIOUS_RELEASE, RELEASE_NAMESPACE, upgrade
 from scenes.stage import Stage, wait_until
-from scenes.upgrades import ALICE, ORDERS, STORED, build_revision, fetch_stored, image_tags, store_data
+from scenes.upgrades import (
+    ALICE,
+    ORDERS,
+    STORED,
+    build_revision,
+    fetch_stored,
+    image_tags,
+    save_advised_values,
+    store_data,
+)
 
 # The timeout includes building the previous release's images.
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
-PREVIOUS_RELEASE = LATEST_RELEASE or "7a3431ea"
+SETTINGS = "--set=configs.enabled=true,registry.persistence.enabled=true,registry.nacos.auth=true"
 
 
 @pytest.fixture(scope="module")
@@ -37,13 +47,18 @@ def helm(request, cluster):
 @pytest.fixture
 def registry(previous_chart, cluster, kubectl, helm):
     tag = ("--set-string", f"image.tag={PREVIOUS_RELEASE}")
-    with config_center(cluster, kubectl, helm, *tag, chart=previous_chart) as registry:
+    with config_center(cluster, kubectl, helm, SETTINGS, *tag, chart=previous_chart) as registry:
         yield registry
 
 
-def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm, kubectl, namespace):
+def test_upgrade_from_previous_release_loses_no_data_or_requests(
+    registry, helm, kubectl, namespace, tmp_path
+):
     def release_tags():
-        return image_tags(kubectl.json("get", "pods", namespace=RELEASE_NAMESPACE)["items"], prefix="")
+        selector = "--selector=app.kubernetes.io/component!=setup"
+        return image_tags(
+            kubectl.json("get", "pods", selector, namespace=RELEASE_NAMESPACE)["items"], prefix=""
+        )
 
     def export_records():
         """Omit the header, the record count, and the claim that the upgraded operator may add."""
@@ -70,7 +85,10 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm,
     records = export_records()
     requests_before = {caller: count_successes(stage, caller) for caller in callers}
 
-    upgrade(helm, *VALUES)
+    with pytest.raises(CommandError) as rejection:
+        upgrade(helm, *VALUES, SETTINGS)
+    assert release_tags() == {PREVIOUS_RELEASE}
+    upgrade(helm, *VALUES, SETTINGS, save_advised_values(rejection.value, tmp_path))
     registry.wait_until_ready()
 
     assert release_tags() == {"dev"}

@@ -13,15 +13,13 @@ import pytest
 from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters import UnsupportedError
+from scenes.config_center import InstalledRegistry
 from scenes.grpc_pods import GRPC_PORT, caller, grpc_files, servers
 from scenes.java_pods import JAVA, copy_jdk
-from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import wait_until
 from sdks import GRPC_BUILDS, MissingError
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
-
-REGISTRY = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-0:8848/proxy"
 
 
 @pytest.fixture
@@ -50,7 +48,7 @@ def test_no_grpc_calls_fail_during_rolling_updates(files, stage, kubectl, namesp
     commands = {library: install_client(library, files) for library in libraries}
 
     def is_registered():
-        instances = json.loads(kubectl("get", "--raw", f"{REGISTRY}/services/{service}"))["instances"]
+        instances = json.loads(InstalledRegistry(kubectl).call("GET", f"/services/{service}"))["instances"]
         return any(instance["healthy"] and instance["ip"] in stage.ips(service) for instance in instances)
 
     def results(library):

@@ -266,7 +266,7 @@ class Helm:
     """
 
     def __init__(self, cluster: Cluster, program: str = "helm") -> None:
-        self._cluster = cluster
+        self.cluster = cluster
         self._program = cluster.bin_dir / program
         if not self._program.exists():
             raise UnsupportedError(f"this test needs {program} on the PATH when it runs on {cluster.name}")
@@ -282,7 +282,7 @@ class Helm:
         """Run `helm ARGS` and return its standard output."""
         scope = ["--namespace", namespace] if namespace else []
         argv = [str(self._program), *args, *scope]
-        return run(argv, env=tool_env(self._cluster), input=input, timeout=timeout, check=check).stdout
+        return run(argv, env=tool_env(self.cluster), input=input, timeout=timeout, check=check).stdout
 
     def json(self, *args: str, namespace: str | None = None, timeout: float = 180) -> Any:
         """Run `helm ARGS --output json` and return the object."""

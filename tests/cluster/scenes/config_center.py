@@ -1,4 +1,4 @@
-"""Installs Rollbook the way a production configuration center runs: with a volume and with logins."""
+"""Installs Rollbook with a known password, and with a service account that is an administrator."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from tests.support.timeouts import TIMEOUT
 
 from scenes.release import CHART, RELEASE_NAMESPACE, installed
 from scenes.stage import wait_until
-from scenes.volumes import volumes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -26,20 +25,22 @@ if TYPE_CHECKING:
 PASSWORD = "a-long-password"
 SECRET = "nacos-admin"
 VALUES = (
-    *("--set", "configs.enabled=true,registry.persistence.enabled=true"),
-    *("--set", f"registry.nacos.auth=true,registry.nacos.adminPassword.existingSecret={SECRET}"),
+    *("--set", f"registry.nacos.adminPassword.existingSecret={SECRET}"),
     *("--set", f"registry.extraArgs[0]=--administrator-accounts={RELEASE_NAMESPACE}/default"),
 )
 
 
 class InstalledRegistry:
-    """The registry of the installed release, reached through its Service."""
+    """The registry of the installed release, reached through its Service.
+
+    Its token can look up every service. With `VALUES`, it also belongs to an administrator.
+    """
 
     def __init__(self, kubectl: Kubectl) -> None:
         kubectl.require_routes()
         self._kubectl = kubectl.within(RELEASE_NAMESPACE)
         self.address = f"{self._kubectl.json('get', 'service', 'rollbook')['spec']['clusterIP']}:8848"
-        self._token = self._kubectl("create", "token", "default", "--audience=rollbook").strip()
+        self.token = self._kubectl("create", "token", "default", "--audience=rollbook").strip()
 
     def replica(self, ordinal: int) -> InstalledRegistry:
         """Return a copy that sends its requests to one pod instead of the Service."""
@@ -49,14 +50,15 @@ class InstalledRegistry:
         return replica
 
     def request(self, method: str, path: str, body: str = "") -> tuple[int, str]:
-        """Send a request to the native API as an administrator, and return the status and the body."""
-        return self._send(method, path, body, {"Authorization": f"Bearer {self._token}"})
+        """Send a request to the native API with the token, and return the status and the body."""
+        return self.send(method, path, body, Authorization=f"Bearer {self.token}")
 
     def nacos(self, method: str, path: str, **parameters: str) -> tuple[int, str]:
         """Send a request to the Nacos v1 API, and return the status and the body."""
-        return self._send(method, f"/nacos/v1{path}?{urllib.parse.urlencode(parameters)}", "", {})
+        return self.send(method, f"/nacos/v1{path}?{urllib.parse.urlencode(parameters)}")
 
-    def _send(self, method: str, path: str, body: str, headers: dict[str, str]) -> tuple[int, str]:
+    def send(self, method: str, path: str, body: str = "", **headers: str) -> tuple[int, str]:
+        """Send a request without adding credentials, and return the status and the body."""
         with contextlib.closing(http.client.HTTPConnection(self.address, timeout=TIMEOUT)) as connection:
             connection.request(method, path, body.encode() or None, headers)
             response = connection.getresponse()
@@ -97,7 +99,7 @@ def config_center(
     kubectl.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": RELEASE_NAMESPACE}})
     kubectl.apply({"apiVersion": "v1", "kind": "Secret", **secret})
     try:
-        with volumes(cluster, kubectl), installed(helm, *VALUES, *more, chart=chart):
+        with installed(helm, *VALUES, *more, chart=chart):
             registry = InstalledRegistry(kubectl)
             registry.wait_until_ready()
             yield registry

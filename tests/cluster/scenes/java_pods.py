@@ -114,9 +114,14 @@ def _spring_command(build, annotations, properties):
     if NACOS_CLIENT not in annotations:
         defaults["spring.cloud.nacos.server-addr"] = SERVER
     if "spring.config.import" not in properties:
-        # The chart's default values do not enable the configuration center.
+        # Spring refuses to start with a configuration client that imports nothing.
         defaults["spring.cloud.nacos.config.enabled"] = "false"
     return java_command(build, defaults | properties)
+
+
+def spring_login(login):
+    """Return the properties with which a Spring application logs in without the annotation."""
+    return {f"spring.cloud.nacos.{key}": value for key, value in login.items()}
 
 
 def spring_provider(files, annotations, service, *, replicas, slow_start=True, properties=None):

@@ -6,20 +6,23 @@ import http.client
 import json
 import threading
 import time
-from typing import Self
+from typing import TYPE_CHECKING, Self
+
+if TYPE_CHECKING:
+    from scenes.config_center import InstalledRegistry
 
 
 class Lookups:
     """Looks up a service continuously and records the results and errors.
 
     Args:
-        address: the Service's cluster IP.
+        registry: an `InstalledRegistry`, which provides the address and a token.
         service: the service to look up.
         pause: seconds between two lookups.
     """
 
-    def __init__(self, address: str, service: str, *, pause: float = 0.02) -> None:
-        self._address = address
+    def __init__(self, registry: InstalledRegistry, service: str, *, pause: float = 0.02) -> None:
+        self._registry = registry
         self._service = service
         self._pause = pause
         self._stopped = threading.Event()
@@ -54,9 +57,10 @@ class Lookups:
         return [found for _, found in self.states]
 
     def fetch(self) -> frozenset[tuple[str, bool]]:
-        connection = http.client.HTTPConnection(self._address, 8848, timeout=5)
+        connection = http.client.HTTPConnection(self._registry.address, timeout=5)
         try:
-            connection.request("GET", f"/services/{self._service}")
+            headers = {"Authorization": f"Bearer {self._registry.token}"}
+            connection.request("GET", f"/services/{self._service}", headers=headers)
             answer = connection.getresponse()
             body = json.loads(answer.read())
             if answer.status != http.HTTPStatus.OK:

@@ -9,7 +9,6 @@ import os
 from scenes import etcd
 from scenes.config_center import PASSWORD
 from scenes.release import CHART, RELEASE_NAMESPACE, installed
-from scenes.volumes import volumes
 
 PRODUCTION = f"--values={CHART / 'values-production.yaml'}"
 HOST = f"rollbook.{RELEASE_NAMESPACE}.svc"
@@ -47,7 +46,7 @@ def production_release(cluster, kubectl, helm, authority, *more, replicated):
     kubectl.apply(manifest("Namespace", RELEASE_NAMESPACE))
     kubectl.apply(*secrets, namespace=RELEASE_NAMESPACE)
     try:
-        with volumes(cluster, kubectl), installed(helm, *options):
+        with installed(helm, *options):
             yield
     finally:
         names = [secret["metadata"]["name"] for secret in secrets]

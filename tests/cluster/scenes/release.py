@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from clusters.tools import run
+from clusters.tools import Kubectl, run
 from scenes.stage import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+
+    from clusters.tools import Helm
 
 ROOT = Path(__file__).parents[3]
 RELEASE_NAMESPACE = "rollbook-system"
@@ -18,14 +21,13 @@ RELEASE_NAMESPACE = "rollbook-system"
 
 CHART = ROOT / "charts/rollbook"
 _FIND_LATEST_TAG = ["git", "describe", "--tags", "--abbrev=0", "--match=v*", "HEAD^"]
-LATEST_RELEASE = run(_FIND_LATEST_TAG, cwd=ROOT, check=False).stdout.strip()
-"""The tag of the latest release before this commit, or an empty string if there is none."""
+PREVIOUS_RELEASE = run(_FIND_LATEST_TAG, cwd=ROOT, check=False).stdout.strip() or "14f1d41a8"
+"""The latest release before this commit. Until a release is tagged, a commit stands in for it."""
 
-WITH_LEGACY_NAMES = ROOT / "tests/cluster/released/rollbook-0.1.0-7b3767a.tgz"
-"""An older chart, whose cluster-scoped objects do not have the release's namespace in their names."""
+OPEN = "--set=registry.nacos.auth=false,registry.serviceRoles=false"
+"""The Helm option that lets clients without credentials look up and register instances."""
 
-WITHOUT_RESOURCES = ROOT / "tests/cluster/released/rollbook-0.1.0.tgz"
-"""An older chart, whose operator has no permissions for custom resources."""
+WITHOUT_VOLUME = "--set=registry.persistence.enabled=false"
 
 
 def upgrade(helm: Callable[..., Any], *more: str, chart: Path = CHART, wait: bool = True) -> None:
@@ -56,14 +58,34 @@ def uninstall(helm: Callable[..., Any]) -> None:
     helm("uninstall", "rollbook", "--namespace", RELEASE_NAMESPACE, *wait)
 
 
+def delete_leftovers(kubectl: Kubectl) -> None:
+    """Delete what outlives a release: its volumes, its generated Secrets, and any failed setup Jobs."""
+    selector = "--selector=app.kubernetes.io/part-of=rollbook"
+    kubectl("delete", "jobs,secrets", selector, namespace=RELEASE_NAMESPACE)
+    kubectl("delete", "persistentvolumeclaims", "--all", "--timeout=240s", namespace=RELEASE_NAMESPACE)
+
+
+def read_login(kubectl: Kubectl) -> dict[str, str]:
+    """Return the administrator's username and generated password."""
+    data = kubectl.json("get", "secret", "rollbook-admin", namespace=RELEASE_NAMESPACE)["data"]
+    return {"username": "nacos", "password": base64.b64decode(data["password"]).decode()}
+
+
+def run_cli(kubectl: Kubectl, *arguments: str, given: str | None = None) -> str:
+    """Run `rollbook` in the operator's pod, where it has an administrator's permissions."""
+    command = ("exec", "-i", "deployment/rollbook-operator", "--", "rollbook")
+    return kubectl(*command, *arguments, namespace=RELEASE_NAMESPACE, input=given or "")
+
+
 @contextlib.contextmanager
-def installed(helm: Callable[..., Any], *more: str, chart: Path = CHART) -> Iterator[None]:
-    """Install Rollbook like `upgrade`, and uninstall it afterward."""
+def installed(helm: Helm, *more: str, chart: Path = CHART) -> Iterator[None]:
+    """Install Rollbook like `upgrade`, and remove it together with its data afterward."""
     try:
         upgrade(helm, *more, chart=chart)
         yield
     finally:
         uninstall(helm)
+        delete_leftovers(Kubectl(helm.cluster))
 
 
 @contextlib.contextmanager

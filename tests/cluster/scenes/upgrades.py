@@ -47,6 +47,18 @@ def _use_current_base(dockerfile):
     dockerfile.write_text(re.sub(r"/python3\.\d+/", "/python3*/", text))
 
 
+def read_advice(rejection):
+    """Return the output of a rejected upgrade, in which Helm 4 has escaped the line breaks."""
+    return str(rejection).replace("\\n", "\n")
+
+
+def save_advised_values(rejection, directory):
+    """Save the values that a rejected upgrade has printed, and return the option that passes them to Helm."""
+    (values,) = re.findall(r"^  (\{.*\})$", read_advice(rejection), re.MULTILINE)
+    (directory / "advised.yaml").write_text(values)
+    return f"--values={directory / 'advised.yaml'}"
+
+
 def store_data(registry):
     registry.call("PUT", "/users/alice", json.dumps({"password": ALICE["password"]}))
     role = {"users": ["alice"], "grants": [{"access": "write", "data_id": "orders*"}]}

@@ -39,8 +39,9 @@ def describe_obstacles(obstacles: Sequence[Obstacle]) -> str:
             group[name] = value
     if keep:
         paragraphs.append(
-            "If you left out a values file, pass it again. To accept a change that an unset value would cause, "
-            "set that value explicitly. To keep the current behavior, add these values to your values file:"
+            "If you left out a values file, pass it again. To accept a change that an unset value would "
+            "cause, set that value explicitly. To keep the current behavior, add these values to your values "
+            "file:"
         )
         paragraphs.append("  " + yaml.safe_dump(keep, default_flow_style=True, width=math.inf).strip())
     return "\n\n".join(paragraphs)

@@ -27,10 +27,10 @@ class Release:
 
     def upgrade(self, chart: Path, *more: str) -> None:
         """Install or upgrade the release without waiting for its pods."""
-        given = ["--set", f"fullnameOverride={self.name}"]
-        if (chart / "files/crds").is_dir():
-            # The CRDs may belong to another release in the cluster.
-            given += ["--set", "crds.install=false"]
+        # The CRDs may belong to another release in the cluster.
+        given = ["--set", f"fullnameOverride={self.name},crds.install=false"]
+        # The cluster may have no node to run the setup Job, and local processes mount no Secrets or volumes.
+        given += ["--no-hooks", "--set", "tls.generate=false,registry.persistence.enabled=false"]
         command = ("upgrade", "--install", self.name, str(chart), "--create-namespace")
         self._helm(*command, *given, *more, namespace=self.name)
 

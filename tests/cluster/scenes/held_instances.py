@@ -1,0 +1,60 @@
+"""A service under load that has an offline pod and a canary at 0%, and a database beside it."""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+from scenes.callers import count_successes, failed_requests, start_traffic
+from scenes.release import RELEASE_NAMESPACE, run_cli
+from scenes.stage import wait_until
+
+SERVICE = "held"
+
+
+class HeldInstances(NamedTuple):
+    stable_ip: str
+    callers: tuple[str, ...]
+
+
+def hold_instances(stage):
+    """Deploy three pods, leave only one of them in service, and start calling the service."""
+    kubectl = stage.kubectl
+    stage.wait_for_webhook()
+    stage.orders(SERVICE, replicas=2, script="shop.py")
+    canary = {"rollbook.io/service": SERVICE, "metadata.rollbook.io/version": "v2"}
+    stage.orders("canary", replicas=1, script="shop.py", annotations=canary)
+    for name in (SERVICE, "canary"):
+        stage.wait_for_rollout(name)
+    run_cli(kubectl, "wait", SERVICE, "--healthy", "3")
+    stable, offline = stage.pods(SERVICE)
+    run_cli(kubectl, "offline", SERVICE, offline["metadata"]["name"])
+    run_cli(kubectl, "split", SERVICE, "version=v2", "0%")
+    run_cli(kubectl, "register", "held-database", "127.0.0.1:5432")
+    return HeldInstances(stable["status"]["podIP"], start_traffic(stage, service=SERVICE))
+
+
+def read_held_records(stage):
+    """Return the override, the split, and the database as the registry has stored them."""
+    export = ("exec", "rollbook-registry-0", "-c", "registry", "--", "rollbook-records", "export")
+    records = map(json.loads, stage.kubectl(*export, namespace=RELEASE_NAMESPACE).splitlines())
+    found = [record for record in records if SERVICE in record["key"]]
+    assert len(found) == 3, found
+    return found
+
+
+def assert_only_stable_pod_was_called(stage, held):
+    """Wait until the callers use the registry's current data, and check every call since the start."""
+
+    def is_current(caller):
+        _, listed = stage.request(caller, f"http://localhost:8849/services/{SERVICE}")
+        return listed["settled"] and not listed["stale"]
+
+    for caller in held.callers:
+        wait_until(lambda caller=caller: is_current(caller), what="the initial sync is complete", every=1)
+        before = count_successes(stage, caller)
+        wait_until(lambda c=caller, n=before: count_successes(stage, c) > n + 100, what="calls continue")
+    assert failed_requests(stage, held.callers) == []
+    assert {ip for caller in held.callers for line in stage.lines(caller) for ip in line["by"]} == {
+        held.stable_ip
+    }

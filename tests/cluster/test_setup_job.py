@@ -1,0 +1,274 @@
+"""Tests the chart's setup Job with each way of installing, and the upgrades that it stops."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+
+import pytest
+import yaml
+from tests.support.network.certificates import Authority
+
+from clusters.tools import CommandError, run, tool_env
+from scenes.callers import failed_requests, start_traffic
+from scenes.config_center import InstalledRegistry
+from scenes.held_instances import assert_only_stable_pod_was_called, hold_instances, read_held_records
+from scenes.java_pods import (
+    NACOS_CLIENT,
+    PROVIDER,
+    java_files,
+    spring_gateway,
+    spring_login,
+    spring_provider,
+    under_load,
+)
+from scenes.production import PRODUCTION, production_release
+from scenes.release import (
+    CHART,
+    OPEN,
+    PREVIOUS_RELEASE,
+    RELEASE_NAMESPACE,
+    delete_leftovers,
+    installed,
+    read_login,
+    roll_back,
+    run_cli,
+    uninstall,
+    upgrade,
+)
+from scenes.stage import Stage, wait_until
+from scenes.upgrades import ALICE, build_revision, read_advice, save_advised_values
+
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
+
+DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
+SETUP_JOB = ("job", "--selector=app.kubernetes.io/component=setup")
+
+
+@pytest.fixture
+def release(cluster, images, kubectl):
+    kubectl.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": RELEASE_NAMESPACE}})
+    return kubectl.within(RELEASE_NAMESPACE)
+
+
+@pytest.fixture(scope="module")
+def files(cluster, tmp_path_factory):
+    with java_files(cluster, tmp_path_factory.mktemp("spring"), "spring-pod", "gateway") as files:
+        yield files
+
+
+def read_workloads(release):
+    """Return the identity and the generation of each workload, which any change would increase."""
+    found = release.json("get", "statefulsets,deployments")["items"]
+    return {(each["metadata"]["uid"], each["metadata"]["generation"]) for each in found}
+
+
+def reject_upgrade(helm, release, *options):
+    """Attempt an upgrade that must stop before it changes anything, and return its message."""
+    before = read_workloads(release)
+    with pytest.raises(CommandError, match="stopped before it changed anything") as rejection:
+        upgrade(helm, *options)
+    assert read_workloads(release) == before
+    return read_advice(rejection.value)
+
+
+def assert_administrator_can_log_in(release):
+    release("rollout", "status", "statefulset,deployment", "--timeout=240s")
+    registry = InstalledRegistry(release)
+    registry.wait_until_ready()
+    assert json.loads(registry.nacos("POST", "/auth/login", **read_login(release))[1])["globalAdmin"]
+
+
+# --- installations ---
+
+
+def test_an_installation_without_a_default_storage_class_fails_and_names_the_value(helm, release):
+    classes = release.json("get", "storageclasses")["items"]
+    (name,) = (
+        c["metadata"]["name"] for c in classes if DEFAULT_CLASS in c["metadata"].get("annotations", {})
+    )
+    release("annotate", "storageclass", name, f"{DEFAULT_CLASS}-")
+    try:
+        assert "Set registry.persistence.storageClass to" in reject_upgrade(helm, release)
+        assert read_workloads(release) == set()
+        with installed(helm, f"--set=registry.persistence.storageClass={name}"):
+            assert_administrator_can_log_in(release)
+    finally:
+        release("annotate", "storageclass", name, f"{DEFAULT_CLASS}=true")
+
+
+def test_a_new_installation_finds_the_volume_and_the_secrets_of_an_uninstalled_release(helm, release):
+    with installed(helm):
+        login = read_login(release)
+        run_cli(release, "namespace", "set", "retail", "--title", "Set before uninstalling")
+        uninstall(helm)
+        upgrade(helm)
+        assert read_login(release) == login
+        assert_administrator_can_log_in(release)
+        assert "Set before uninstalling" in run_cli(release, "namespace", "get")
+
+
+@pytest.fixture
+def render(helm, release):
+    """Return a function that renders the chart offline. Its objects are deleted after the test."""
+    rendered = []
+
+    def render(*options):
+        # Helm would refuse to adopt CRDs that kubectl has created.
+        options = (
+            "--skip-tests",
+            "--kube-version=1.30.0",
+            "--set=image.tag=dev,crds.install=false",
+            *options,
+        )
+        text = helm("template", "rollbook", str(CHART), *options, namespace=RELEASE_NAMESPACE)
+        rendered.append(text)
+        return [each for each in yaml.safe_load_all(text) if each]
+
+    yield render
+    for text in rendered:
+        release("delete", "--ignore-not-found", "--filename=-", input=text)
+    delete_leftovers(release)
+
+
+def test_the_rendered_chart_can_be_applied_and_changed_with_kubectl(render, release):
+    release.apply(*render())
+    assert_administrator_can_log_in(release)
+    login = read_login(release)
+
+    release.apply(*render("--set=logLevel=debug"))
+    release("wait", *SETUP_JOB, "--for=condition=complete", "--timeout=120s")
+    assert len(release.json("get", *SETUP_JOB)["items"]) == 2
+    assert_administrator_can_log_in(release)
+    assert read_login(release) == login
+
+
+def sync_like_argo_cd(release, objects):
+    """Run the hooks in waves, and apply the other objects only if the Job succeeds. Return the Job's log."""
+
+    def read_annotation(item, name, default):
+        return item["metadata"].get("annotations", {}).get(f"helm.sh/{name}", default)
+
+    def find_wave(item):
+        return int(read_annotation(item, "hook-weight", 0))
+
+    hooks = [each for each in objects if "pre-install" in read_annotation(each, "hook", "")]
+    for _, wave in itertools.groupby(sorted(hooks, key=find_wave), find_wave):
+        release.apply(*wave)
+
+    def read_result():
+        status = release.json("get", *SETUP_JOB)["items"][0]["status"]
+        return (status.get("succeeded") and "succeeded") or (status.get("failed") and "failed")
+
+    result = wait_until(read_result, what="the Job finishes", every=1)
+    log = release("logs", SETUP_JOB[1], "--tail=-1")
+    release("delete", "--cascade=foreground", "--filename=-", input=yaml.safe_dump_all(hooks))
+    if result == "succeeded":
+        release.apply(*(each for each in objects if each not in hooks))
+    return log
+
+
+def test_the_job_installs_and_guards_a_release_in_the_order_of_argo_cd(render, release):
+    assert sync_like_argo_cd(release, render("--set=kubernetesNamespaces={*=./*}")) == ""
+    assert_administrator_can_log_in(release)
+    before = read_workloads(release)
+
+    assert "{kubernetesNamespaces: ['*=./*']}" in sync_like_argo_cd(release, render())
+    assert read_workloads(release) == before
+
+
+# --- upgrades ---
+
+
+def test_an_upgrade_that_omits_the_production_values_stops(cluster, helm, release, namespace, tmp_path):
+    own_values = "--set=tls.existingSecret=rollbook-tls"
+    with production_release(cluster, release, helm, Authority(tmp_path), replicated=False):
+        stage = Stage(release, namespace)
+        stage.wait_for_webhook()
+        stage.orders("orders", replicas=1, script="shop.py")
+        callers = start_traffic(stage)
+
+        advice = reject_upgrade(helm, release, own_values)
+        assert "kubernetesNamespaces is not set" in advice
+        assert "store.encryption.existingSecret is not set" in advice
+        # Answering only the complaint about the key is not enough.
+        reject_upgrade(helm, release, own_values, "--set=store.encryption.existingSecret=rollbook-keys")
+        upgrade(helm, own_values, PRODUCTION)
+
+        # Without a revision, Helm would return to the upgrade that was rejected.
+        before = read_workloads(release)
+        with pytest.raises(CommandError, match="targets a revision that failed"):
+            helm("rollback", "rollbook", namespace=RELEASE_NAMESPACE)
+        assert read_workloads(release) == before
+        roll_back(helm, 1, "--wait")
+
+        upgrade(helm, own_values, save_advised_values(advice, tmp_path))
+        arguments = release("get", "statefulset/rollbook-registry", "-o", "json")
+        for flag in (
+            "nacos-auth=true",
+            "service-roles=true",
+            "tls-required=true",
+            "kubernetes-namespaces=*=./*",
+        ):
+            assert f'"--{flag}"' in arguments
+        assert failed_requests(stage, callers) == []
+
+
+def test_the_previous_release_gains_a_volume_under_load_by_following_the_message(
+    cluster, helm, release, files, namespace, tmp_path
+):
+    chart = build_revision(cluster, PREVIOUS_RELEASE, tmp_path)
+    with installed(helm, f"--set-string=image.tag={PREVIOUS_RELEASE}", chart=chart):
+        stage = Stage(release, namespace)
+        held = hold_instances(stage)
+        records = read_held_records(stage)
+        # The provider connects directly and without credentials, which the new defaults would reject.
+        provider = spring_provider(files, {}, PROVIDER, replicas=1)
+        gateway = spring_gateway(files, {NACOS_CLIENT: "spring"}, PROVIDER)
+        with under_load(stage, provider, gateway) as load:
+            load.calls.clear()  # Without the annotation, the provider was called before it was ready.
+            advice = reject_upgrade(helm, release)
+            (export,) = re.findall(r"^ +(kubectl .* export .*)$", advice, re.MULTILINE)
+            (option,) = re.findall(r"--set (store\.importSecret=[\w-]+)", advice)
+            values = save_advised_values(advice, tmp_path)
+
+            run(["bash", "-c", export], cwd=tmp_path, env=tool_env(cluster))
+            upgrade(helm, values, "--set", option)
+            release("delete", "secret", option.partition("=")[2])
+            assert read_held_records(stage) == records
+            assert_only_stable_pod_was_called(stage, held)
+
+            # The registry no longer needs the export, even if its pod still refers to it.
+            release("delete", "pod", "rollbook-registry-0")
+            release("rollout", "status", "statefulset/rollbook-registry", "--timeout=240s")
+            upgrade(helm, values)
+            assert read_held_records(stage) == records
+            assert_only_stable_pod_was_called(stage, held)
+            load.wait_for_calls()
+        assert not load.problems()
+
+
+def test_a_client_whose_user_exists_keeps_working_when_logins_become_required(
+    helm, release, files, namespace
+):
+    with installed(helm, OPEN):
+        run_cli(release, "user", "set", "alice", "--password-file", "-", given=ALICE["password"])
+        run_cli(release, "roles", "add", "editor", "--user", "alice")
+        login = spring_login(ALICE)
+        provider = spring_provider(files, {}, PROVIDER, replicas=1, slow_start=False, properties=login)
+        gateway = spring_gateway(files, {}, PROVIDER, properties=login)
+        with under_load(Stage(release, namespace), provider, gateway) as load:
+            load.calls.clear()
+            upgrade(helm, "--set=registry.nacos.auth=true,registry.serviceRoles=true")
+            assert_administrator_can_log_in(release)
+            registry = InstalledRegistry(release)
+            wait_until(
+                lambda: json.loads(registry.call("GET", f"/services/{PROVIDER}"))["settled"],
+                what="the initial sync is complete",
+                every=1,
+            )
+            run_cli(release, "wait", PROVIDER, "--timeout", "0")
+            load.wait_for_calls()
+            assert "ok       rejected clients" in run_cli(release, "doctor")
+        assert not load.problems()
