@@ -68,7 +68,7 @@ async def run(options: Options) -> Result:
     kubeconfig = os.environ.get("KUBECONFIG", "")
     if not kubeconfig:
         raise Skipped("KUBECONFIG must name an otherwise unused cluster: `python -m clusters env`")
-    chart = Chart("registry.persistence.enabled=true")
+    chart = Chart()
     pod = chart.workloads["operator"]
     async with contextlib.AsyncExitStack() as stack:
         kube = await stack.enter_async_context(

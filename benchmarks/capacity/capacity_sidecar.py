@@ -52,7 +52,7 @@ async def _fill_caches(sidecar: Sidecar, limits: dict[str, int], *, check_config
 
 async def _measure(name: str, registry: Registry, limits: dict[str, int], *, files: int) -> list[Row]:
     names = ",".join(f"file-{n}" for n in range(files))
-    chart = Chart("registry.persistence.enabled=true")
+    chart = Chart()
     memory = chart.find_sidecar_memory_mib({"rollbook.io/configs": names} if files else {})
     with scratch_directory() as directory:
         mounted = directory / "configs"

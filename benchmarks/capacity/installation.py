@@ -40,7 +40,7 @@ async def _wait_for_snapshot(registry: ChartRegistry, after: float) -> None:
 
 
 async def measure(options: Options, *, with_etcd: bool) -> Result:
-    chart = Chart("etcd.enabled=true" if with_etcd else "registry.persistence.enabled=true")
+    chart = Chart("etcd.enabled=true", "registry.persistence.enabled=false") if with_etcd else Chart()
     pod = chart.workloads["registry"]
     with scratch_directory() as directory, contextlib.ExitStack() as stack:
         etcd = stack.enter_context(ChartEtcd(chart.workloads["etcd"], directory)) if with_etcd else None

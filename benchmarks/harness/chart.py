@@ -67,7 +67,10 @@ class Workload:
 
 
 class Chart:
-    """The chart with configurations enabled, rendered with additional ``--set`` assignments."""
+    """The chart without logins or TLS, rendered with additional ``--set`` assignments.
+
+    Both need Secrets that exist only in a cluster. A benchmark that uses TLS provides its own certificate.
+    """
 
     def __init__(self, *assignments: str) -> None:
         command = [
@@ -77,7 +80,8 @@ class Chart:
             str(ROOT / "charts" / "rollbook"),
             "--namespace=rollbook",
         ]
-        command += [f"--set={assignment}" for assignment in ("configs.enabled=true", *assignments)]
+        common = ("registry.nacos.auth=false", "tls.generate=false")
+        command += [f"--set={assignment}" for assignment in (*common, *assignments)]
         rendered = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
         self.workloads = {
             found["metadata"]["name"].removeprefix("rollbook-"): Workload(found["spec"])

@@ -249,7 +249,7 @@ async def _start_programs(
 
 async def run(plan: Plan) -> Findings:
     raise_descriptor_limit(3 * plan.pods + 1000)
-    chart = Chart("registry.persistence.enabled=true")
+    chart = Chart()
     limits = {name: chart.workloads[name].memory_mib for name in ("registry", "operator")}
     limits["sidecar"] = chart.find_sidecar_memory_mib({})
     mib_per_byte = plan.pods * WINDOW_DAYS / MIB  # converts a growth per pod into a growth per window

@@ -12,8 +12,11 @@ import test_chart_rendering as rendering
 helm, render, objects = rendering.helm, rendering.render, rendering.objects
 
 MIB = 1024 * 1024
-SQLITE = ("configs.enabled=true", "registry.persistence.enabled=true")
-BUNDLED = ("configs.enabled=true", "etcd.enabled=true")
+NO_VOLUME = "registry.persistence.enabled=false"
+SQLITE = ("registry.persistence.enabled=true",)
+BUNDLED = (NO_VOLUME, "etcd.enabled=true")
+NEW_VOLUME = "registry.persistence.size=2Gi"
+"""The size that the chart chooses for a new installation if it has access to the cluster."""
 FORMER_DEFAULTS = (
     "configs.maxSize=512Mi",
     "registry.dataSizeLimit=512Mi",
@@ -63,7 +66,8 @@ def test_the_defaults_fit_with_sqlite(objects):
 )
 def test_the_defaults_fit_with_high_availability(objects, more):
     values = f"--values={rendering.CHART / 'values-ha.yaml'}"
-    found = objects(more=[values, "--set=configs.enabled=true", *more])
+    assert get_max_size(objects(more=[values, *more])) == 512 * MIB
+    found = objects(more=[values, *set_values(NO_VOLUME), *more])
     assert (get_max_size(found), get_data_size_limit(found)) == (512 * MIB, "2560Mi")
     assert (get_etcd_settings(found), get_go_memory_limit(found)) == ({}, str((768 if more else 1536) * MIB))
     assert rendering.flags_of(found, "StatefulSet/rollbook-registry")["--etcd-maintenance"] == "true"
@@ -76,7 +80,7 @@ def test_an_external_etcd_is_not_maintained(objects):
 
 def test_nothing_is_rejected_or_derived_without_configurations(objects):
     small = (f"{REGISTRY_MEMORY}=64Mi", f"{ETCD_MEMORY}=64Mi", "etcd.persistence.size=1Mi")
-    found = objects(more=set_values("etcd.enabled=true", "configs.maxSize=9Ti", *small))
+    found = objects(more=set_values(*BUNDLED, "configs.enabled=false", "configs.maxSize=9Ti", *small))
     assert (get_data_size_limit(found), get_etcd_settings(found)) == ("1Gi", {})
 
 
@@ -150,13 +154,14 @@ def test_all_quantity_formats_are_parsed(objects, quantity, size):
     found = objects(
         {
             "configs": {"enabled": True, "maxSize": quantity, "persistenceRequired": False},
-            "registry": {"resources": {"limits": {"memory": "8Gi"}}},
+            "registry": {"resources": {"limits": {"memory": "8Gi"}}, "persistence": {"enabled": False}},
         }
     )
     assert get_max_size(found) == size
     settings = {"quota-backend-bytes": quantity}
     found = objects(
-        {"etcd": {"enabled": True, "resources": {"limits": {"memory": quantity}}, "settings": settings}}
+        {"etcd": {"enabled": True, "resources": {"limits": {"memory": quantity}}, "settings": settings}},
+        more=set_values("configs.enabled=false"),
     )
     assert get_go_memory_limit(found) == str(size * 3 // 4)
     assert get_etcd_settings(found) == {"quota-backend-bytes": size}
@@ -215,12 +220,13 @@ def test_notes_warn_about_reduced_max_size_and_low_etcd_memory(render_notes):
 @pytest.mark.parametrize(
     "values",
     [
-        (),
-        ("registry.persistence.enabled=true",),
-        ("registry.resources=null",),
-        ("registry.dataSizeLimit=512Mi",),
+        (NEW_VOLUME,),
+        (NEW_VOLUME, "etcd.enabled=true"),
+        (NEW_VOLUME, "registry.resources=null"),
+        ("configs.enabled=false",),
+        (NO_VOLUME,),
+        (NO_VOLUME, "registry.dataSizeLimit=512Mi"),
         BUNDLED,
-        (*SQLITE, "registry.persistence.size=2Gi"),
     ],
 )
 def test_there_are_no_notes_if_all_limits_fit(render_notes, values):
@@ -230,8 +236,8 @@ def test_there_are_no_notes_if_all_limits_fit(render_notes, values):
 @pytest.mark.parametrize(
     ("store", "small"),
     [
-        ((), f"{REGISTRY_MEMORY}=1Gi"),
-        ((), "registry.dataSizeLimit=600Mi"),
+        ((NEW_VOLUME,), f"{REGISTRY_MEMORY}=1Gi"),
+        ((NO_VOLUME,), "registry.dataSizeLimit=600Mi"),
         (BUNDLED, f"{REGISTRY_MEMORY}=1Gi"),
         (BUNDLED, "registry.dataSizeLimit=1Gi"),
     ],
@@ -254,7 +260,7 @@ def test_the_values_for_small_clusters_fit_a_2_gib_node_without_notes(objects, m
     assert found["ConfigMap/notes"]["data"]["text"] == ""
     assert found["Deployment/rollbook-webhook"]["spec"]["replicas"] == 1
     assert not [key for key in found if key.startswith("PodDisruptionBudget")]
-    del found["Pod/rollbook-test"]
+    del found["Pod/rollbook-test"], found["Job/rollbook-setup"]  # These pods run only briefly.
     limits = [container["resources"]["limits"]["memory"] for *_, container in rendering.containers(found)]
     assert sum(int(limit.removesuffix("Mi")) for limit in limits) <= 1280
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import http.server
 import importlib
@@ -20,6 +19,7 @@ import kubernetes_validate
 import msgspec
 import pytest
 import yaml
+from tests.support.kubernetes.chart_renderer import CHART, ChartRenderer
 from tests.support.network.certificates import Authority
 from tests.support.timeouts import TIMEOUT
 
@@ -33,8 +33,6 @@ from rollbook_registry.auth.oidc.settings import OidcSettings
 from rollbook_registry.replication.core.client_balance import HANDOVER_TIME
 from rollbook_registry.tools.etcd.cli import main as etcd
 from scenes import third_party_kinds
-
-CHART = Path(__file__).parents[2] / "charts" / "rollbook"
 
 BRIDGE = {"enabled": True, "name": "east", "remote": {"addresses": ["nacos.example.com:8848"]}}
 FULL_BRIDGE = BRIDGE | {
@@ -135,6 +133,11 @@ def helm(request, tmp_path_factory):
     return run
 
 
+@pytest.fixture(scope="module")
+def charts(helm, tmp_path_factory):
+    return ChartRenderer(helm, tmp_path_factory.mktemp("charts"))
+
+
 @pytest.fixture
 def render(helm, tmp_path):
     def rendered(values: dict[str, Any] | None = None, *, namespace="rollbook", name="rollbook", more=()):
@@ -150,6 +153,8 @@ def render(helm, tmp_path):
 
 @pytest.fixture
 def objects(render):
+    """Return a function that renders the objects by kind and name. The Job's key omits its hash."""
+
     def parsed(values: dict[str, Any] | None = None, **kwargs: Any) -> dict[str, dict[str, Any]]:
         done = render(values, **kwargs)
         assert done.returncode == 0, done.stderr
@@ -157,6 +162,8 @@ def objects(render):
         for document in yaml.load_all(done.stdout, Loader=UniqueKeyLoader):
             if document is not None:
                 key = f"{document['kind']}/{document['metadata']['name']}"
+                if document["kind"] == "Job":
+                    key = key.rpartition("-")[0]
                 assert key not in found, f"{key} is rendered twice"
                 found[key] = document
         return found
@@ -194,6 +201,7 @@ def variables(container):
 
 
 HA = yaml.safe_load((CHART / "values-ha.yaml").read_text())
+NO_VOLUME = {"registry": {"persistence": {"enabled": False}}}
 EXTERNAL_ETCD = {
     "registry": {"replicas": 3},
     "store": {
@@ -214,7 +222,8 @@ def rules(objects):
 
 
 @pytest.fixture(
-    params=[{}, EVERYTHING, HA, EXTERNAL_ETCD], ids=["defaults", "everything", "ha", "others-etcd"]
+    params=[{}, NO_VOLUME, EVERYTHING, HA, EXTERNAL_ETCD],
+    ids=["defaults", "no-volume", "everything", "ha", "others-etcd"],
 )
 def any_values(request):
     return request.param
@@ -236,7 +245,8 @@ def test_helm_lint_passes(helm, any_values, tmp_path):
 def test_defaults_install_all_components_under_their_documented_names(objects):
     assert {key for key in objects() if not key.startswith(("Role", "ClusterRole", "ServiceAccount"))} == {
         "ConfigMap/rollbook-saved-splits",
-        "Secret/rollbook-snapshot",
+        "ConfigMap/rollbook-trusted-cas",
+        "Job/rollbook-setup",
         "CustomResourceDefinition/externalinstances.rollbook.io",
         "CustomResourceDefinition/servicepolicies.rollbook.io",
         "CustomResourceDefinition/serviceregistrations.rollbook.io",
@@ -306,7 +316,7 @@ def test_every_component_has_probes_resources_and_a_grace_period(any_objects):
         assert container["resources"]["requests"], key
         assert container["resources"]["limits"]["memory"], key
     for key, spec, container in containers(any_objects, lasting=True):
-        if not key.startswith("Pod/"):
+        if not key.startswith(("Pod/", "Job/")):
             assert container.keys() >= {"startupProbe", "readinessProbe", "livenessProbe"}, key
             assert spec["terminationGracePeriodSeconds"] > 0, key
 
@@ -331,6 +341,8 @@ def test_no_role_allows_reading_secrets_in_all_namespaces(any_objects):
             if key == "Role/rollbook-operator":  # it watches the registry's CAs
                 registry = tls_volume(any_objects, "StatefulSet/rollbook-registry")
                 assert (rule["resourceNames"], rule["verbs"]) == ([registry["secretName"]], ["list", "watch"])
+            elif key == "Role/rollbook-setup":  # it exists only while the Job runs
+                assert rule["verbs"] == ["create", "get"]
             elif set(rule["verbs"]) != {"create"}:  # "create" can't be limited to a name
                 assert rule["resourceNames"] in (
                     ["rollbook-snapshot"],
@@ -408,9 +420,8 @@ def test_the_chart_contains_neither_certificates_nor_secrets(render):
     assert not secret.keys() & {"data", "stringData"}
 
 
-@pytest.mark.parametrize("policy", ["Fail", None], ids=["default", "values of an older release"])
-def test_strict_webhook_entries_come_last_and_have_the_same_scope(objects, policy):
-    values = {"webhook": {"configsFailurePolicy": policy, "objectSelector": {"matchLabels": {"app": "x"}}}}
+def test_strict_webhook_entries_come_last_and_have_the_same_scope(objects):
+    values = {"webhook": {"objectSelector": {"matchLabels": {"app": "x"}}}}
     lenient, *others, _ = objects(values)["MutatingWebhookConfiguration/rollbook-webhook"]["webhooks"]
     assert [entry["failurePolicy"] for entry in (lenient, *others)] == ["Ignore", "Fail", "Fail"]
     for strict in others:
@@ -471,7 +482,7 @@ def test_service_selectors_and_target_ports_match_the_pods(any_objects):
     pods = {
         json.dumps(item["spec"]["selector"]["matchLabels"], sort_keys=True): item["spec"]["template"]
         for item in any_objects.values()
-        if "template" in item.get("spec", {})
+        if item["kind"] in {"StatefulSet", "Deployment"}
     }
     services = [item for item in any_objects.values() if item["kind"] == "Service"]
     assert len(services) >= 3
@@ -592,12 +603,8 @@ def test_every_container_that_opens_the_store_receives_the_encryption_keys(objec
     assert encryption_keys_of(found) == dict.fromkeys(containers, ("123", "ring"))
 
 
-def test_values_of_releases_without_encryption_can_be_reused(objects):
+def test_records_are_not_encrypted_by_default(objects):
     assert "encryption" not in json.dumps(objects()["StatefulSet/rollbook-registry"])
-    checked = {"preflight": {"requireSecrets": True}}
-    assert objects({"store": {"encryption": None}, **checked}) == objects()
-    found = objects({"store": {"encryption": {"existingSecret": "ours", "key": None}}, **checked})
-    assert encryption_keys_of(found) == {"registry": ("ours", "keys")}
 
 
 @pytest.mark.parametrize(
@@ -610,16 +617,15 @@ def test_values_of_releases_without_encryption_can_be_reused(objects):
     ],
 )
 def test_one_pod_has_the_backup_volume_and_the_service_selects_it(objects, values, owner):
-    # The null values are what `helm upgrade --reuse-values` passes for a release that predates them.
-    backups = {"enabled": True, "interval": None, "keep": None, "persistence": None}
-    found = objects(values | {"backups": backups})
+    found = objects(values | {"backups": {"enabled": True}})
     ((key, spec, container),) = (c for c in containers(found) if "ROLLBOOK_BACKUP_DIR" in variables(c[2]))
     assert key == owner
     assert variables(container).items() >= {
         ("ROLLBOOK_BACKUP_INTERVAL", "24h"),
         ("ROLLBOOK_BACKUP_KEEP", "7"),
     }
-    assert {mount["name"] for mount in container["volumeMounts"]} <= {v["name"] for v in spec["volumes"]}
+    assert {"claimName": "rollbook-backups"} in [v.get("persistentVolumeClaim") for v in spec["volumes"]]
+    assert "scheduled-backups" in {mount["name"] for mount in container["volumeMounts"]}
     assert (
         found["Service/rollbook-backups"]["spec"]["selector"] == found[key]["spec"]["selector"]["matchLabels"]
     )
@@ -629,7 +635,6 @@ def test_one_pod_has_the_backup_volume_and_the_service_selects_it(objects, value
 
 
 def test_backups_add_nothing_unless_they_are_enabled(objects):
-    assert objects({"backups": None}) == objects()
     assert "backups" not in json.dumps(list(objects(more=[PRODUCTION, "--set=tls.existingSecret=ours"])))
 
 
@@ -670,8 +675,7 @@ def test_production_values_allow_encryption_to_be_disabled(objects):
 @pytest.mark.parametrize(
     ("option", "remedy"),
     [
-        ("--set=tls.existingSecret=", "Set tls.certManager.issuer"),
-        ("--set=registry.nacos.adminPassword.existingSecret=", "Set registry.nacos.adminPassword"),
+        ("--set=tls.existingSecret=,tls.generate=false,tls.required=false", "Remove tls.generate=false"),
         ("--set=registry.auth=none", "Set registry.auth=kubernetes"),
         ("--set=registry.nacos.auth=false", "Set registry.nacos.auth=true"),
         ("--set=registry.serviceRoles=false", "Set registry.serviceRoles=true"),
@@ -720,15 +724,18 @@ def test_a_trusted_proxy_must_be_an_address_or_a_network(render, proxy):
     assert "trustedProxies" in done.stderr
 
 
-def test_service_roles_are_optional_and_need_authentication(objects, render):
-    found = objects({"registry": {"serviceRoles": None}})
-    assert "--service-roles" not in flags_of(found, "StatefulSet/rollbook-registry")
+def test_service_roles_follow_logins_and_need_authentication(objects, render):
+    for registry in ({"serviceRoles": False}, {"nacos": {"auth": False}}, {"auth": "none"}):
+        assert "--service-roles" not in flags_of(
+            objects({"registry": registry}), "StatefulSet/rollbook-registry"
+        )
     done = render({"registry": {"serviceRoles": True, "auth": "none"}})
     assert "registry.serviceRoles is true, but no client authenticates" in done.stderr
 
 
-def test_nacos_clients_need_no_login_by_default(objects):
-    pod = objects()["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]
+@pytest.mark.parametrize("registry", [{"nacos": {"auth": False}}, {"auth": "none"}])
+def test_logins_can_be_disabled(objects, registry):
+    pod = objects({"registry": registry})["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     assert "--nacos-auth=false" in container["args"]
     assert "nacos-admin" not in json.dumps(pod)
@@ -745,7 +752,7 @@ def test_only_the_administrators_password_is_mounted_into_the_registry(objects, 
     (mount,) = (mount for mount in container["volumeMounts"] if mount["name"] == "nacos-admin")
     assert flag == f"--nacos-admin-password-file={mount['mountPath']}/password"
     assert mount["readOnly"] is True
-    (secret,) = (volume["secret"] for volume in pod["volumes"] if "secret" in volume)
+    (secret,) = (volume["secret"] for volume in pod["volumes"] if volume["name"] == "nacos-admin")
     assert secret == {"secretName": "mine", "items": [{"key": "secret", "path": "password"}]}
 
 
@@ -758,8 +765,16 @@ def config_map_verbs(objects):
     return [rule["verbs"] for rule in rules if "configmaps" in rule["resources"]]
 
 
-def test_configurations_are_off_by_default(objects):
-    found = objects()
+@pytest.mark.parametrize(
+    "options",
+    [
+        "configs.enabled=false",
+        "registry.persistence.enabled=false",
+        "registry.replicas=3,store.required=false,registry.nacos.auth=false",
+    ],
+)
+def test_configurations_are_off_if_disabled_or_without_a_durable_store(objects, options):
+    found = objects(more=[f"--set={options}"])
     assert flags_of(found, "StatefulSet/rollbook-registry")["--configs"] == "false"
     assert flags_of(found, "Deployment/rollbook-webhook")["--configs"] == "false"
     assert "--configs" not in flags_of(found, "Deployment/rollbook-operator")
@@ -770,8 +785,8 @@ def test_configurations_are_off_by_default(objects):
     "store",
     [
         {"registry": {"persistence": {"enabled": True}}},
-        {"etcd": {"enabled": True}},
-        {"configs": {"persistenceRequired": False}},
+        NO_VOLUME | {"etcd": {"enabled": True}},
+        NO_VOLUME | {"configs": {"persistenceRequired": False}},
     ],
 )
 def test_enabling_configs_configures_all_components(objects, store):
@@ -794,12 +809,7 @@ def test_enabling_configs_configures_all_components(objects, store):
     assert config_map_verbs(found) == [["list", "watch"]]
 
 
-def test_values_of_releases_without_configurations_can_be_reused(objects):
-    found = objects({"configs": None})
-    assert flags_of(found, "StatefulSet/rollbook-registry")["--configs"] == "false"
-
-
-@pytest.mark.parametrize("values", [None, {"namespaces": ["shop"], "networks": ["10.20.0.0/16"]}])
+@pytest.mark.parametrize("values", [{}, {"namespaces": ["shop"], "networks": ["10.20.0.0/16"]}])
 def test_disabled_endpoint_slices_add_no_flag_and_no_permission(objects, values):
     found = objects({"endpointSlices": values})
     assert not [flag for flag in flags_of(found, "Deployment/rollbook-operator") if "slices" in flag]
@@ -809,8 +819,7 @@ def test_disabled_endpoint_slices_add_no_flag_and_no_permission(objects, values)
 @pytest.mark.parametrize(
     ("values", "flags"),
     [
-        # With --reuse-values, the lists are absent.
-        ({"namespaces": None, "networks": None}, {}),
+        ({}, {}),
         (
             {"namespaces": ["shop", "7"], "networks": ["10.20.0.0/16", "::/0"]},
             {"--endpoint-slices-namespaces": "shop,7", "--endpoint-slices-networks": "10.20.0.0/16,::/0"},
@@ -836,7 +845,7 @@ def test_a_new_operator_is_ready_before_the_old_one_stops(objects):
 
 
 def test_the_operator_may_use_its_configured_lease(objects):
-    found = objects(name="prod")
+    found = objects({"tls": {"generate": False}}, name="prod")
     (container,) = found["Deployment/prod-rollbook-operator"]["spec"]["template"]["spec"]["containers"]
     assert "--lease-name=prod-rollbook-operator" in container["args"]
     named = [rule["resourceNames"] for rule in found["Role/prod-rollbook-operator"]["rules"][1:]]
@@ -886,8 +895,8 @@ def cluster_wide(found):
 
 def test_same_release_name_in_different_namespaces_does_not_collide(objects):
     places = [cluster_wide(objects(namespace=namespace)) for namespace in ("rollbook", "a", "b")]
-    assert {len(names) for names in places} == {9}
-    assert len(set.union(*places)) == 27
+    assert {len(names) for names in places} == {11}
+    assert len(set.union(*places)) == 33
 
 
 def test_legacy_cluster_scoped_names_can_be_kept(objects):
@@ -910,8 +919,8 @@ def test_one_value_disables_all_nacos_apis(objects, http):
         {"registry": {"nacos": {"enabled": False, "http": http}}, "networkPolicy": {"enabled": True}}
     )
     _, container = registry_pod(found)
-    given = [argument for argument in container["args"] if re.search("nacos-|grpc|udp", argument)]
-    assert given == ["--nacos-http=false", "--nacos-grpc=false", "--nacos-auth=false"]
+    given = [argument for argument in container["args"] if re.search("nacos-http|grpc|udp", argument)]
+    assert given == ["--nacos-http=false", "--nacos-grpc=false"]
     places = [
         {port["name"] for port in container["ports"]},
         {port["name"] for port in found["Service/rollbook"]["spec"]["ports"]},
@@ -1006,8 +1015,8 @@ def test_each_pull_secret_is_listed_once(objects):
         assert spec["imagePullSecrets"] == [{"name": "first"}, {"name": "second"}], key
 
 
-def test_data_volume_is_an_empty_dir_unless_persistence_is_enabled(objects):
-    registry = objects()["StatefulSet/rollbook-registry"]["spec"]
+def test_data_volume_is_an_empty_dir_only_if_persistence_is_disabled(objects):
+    registry = objects(NO_VOLUME)["StatefulSet/rollbook-registry"]["spec"]
     assert "volumeClaimTemplates" not in registry
     assert "emptyDir" in registry["template"]["spec"]["volumes"][0]
     registry = objects(EVERYTHING)["StatefulSet/rollbook-registry"]["spec"]
@@ -1051,7 +1060,7 @@ def test_object_names_come_from_the_release(objects, name, values, fullname):
     assert f"Service/{fullname}" in found
     assert all(len(item["metadata"]["name"]) <= 63 for item in found.values())
     webhook = found[f"Deployment/{fullname}-webhook"]["spec"]["template"]["spec"]["containers"][0]["args"]
-    assert f"--sidecar-registry={fullname}.rollbook.svc:7848" in webhook
+    assert f"--sidecar-registry=rollbooks://{fullname}.rollbook.svc:7848" in webhook
 
 
 @pytest.mark.parametrize(
@@ -1091,17 +1100,24 @@ def test_object_names_come_from_the_release(objects, name, values, fullname):
             {"operator": {"serviceAccount": {"create": False}}},
             r"set operator\.serviceAccount\.name to the name of an existing",
         ),
-        ({"registry": {"nacos": {"auth": "yes"}}}, r"/registry/nacos/auth'.*got string, want boolean"),
+        ({"registry": {"nacos": {"auth": "yes"}}}, r"/registry/nacos/auth'.*got string, want .*boolean"),
         (
-            {"registry": {"nacos": {"auth": True}}},
-            r"Set registry\.persistence\.enabled=true, .* or registry\.nacos\.adminPassword\.existingSecret",
+            {"registry": {"replicas": 3}, "store": {"required": False}},
+            r"multiple replicas cannot store users without etcd",
         ),
-        ({"configs": {"enabled": True}}, r"clients would delete their copies\. Set registry\.persistence"),
+        (
+            NO_VOLUME | {"configs": {"enabled": True}},
+            r"clients would delete their copies\. Set registry\.persistence",
+        ),
+        (
+            {"tls": {"required": True, "generate": False}},
+            r"tls\.required is true, but tls\.generate is false",
+        ),
+        ({"store": {"etcd": {"moveBack": True}}}, r"no etcd is configured to read"),
+        (HA | {"store": {"etcd": {"moveBack": True}}}, r"requires registry\.replicas=1"),
         ({"configs": {"anonymousAccess": "all"}}, r"/configs/anonymousAccess'"),
         ({"endpointSlices": {"namespaces": ["shop,web"]}}, r"/endpointSlices/namespaces/0'.*does not match"),
         ({"endpointSlices": {"networks": ["10.20.0.0/33"]}}, r"/endpointSlices/networks/0'.*does not match"),
-        # Simulates --reuse-values from a release that predates configurations.
-        ({"configs": {"enabled": True, "persistenceRequired": None}}, r"Use --reset-then-reuse-values"),
         (
             {"tls": {"existingSecret": "mine", "certManager": {"issuer": "ours"}}},
             r"tls\.certManager\.issuer and tls\.existingSecret are both set",
@@ -1170,31 +1186,22 @@ def test_cert_manager_issues_a_certificate_for_the_clients_hostname(objects):
 
 
 @contextlib.contextmanager
-def api_server(objects, values, more_answers=None, *, ready=1):
+def api_server(objects, values, more_answers):
     """Run a fake API server that serves the registry StatefulSet rendered from `values`."""
     registry = objects(values)["StatefulSet/rollbook-registry"]
-    registry["status"] = {"currentRevision": "a", "updateRevision": "a", "readyReplicas": ready}
     registry["metadata"]["uid"] = "1"
     apps = {"groupVersion": "apps/v1", "version": "v1"}
     answers = {
         # Helm 4 requests the server's version and API groups before it renders the chart.
         "/version": {"major": "1", "minor": "30", "gitVersion": "v1.30.0"},
         "/apis": {"kind": "APIGroupList", "groups": [{"name": "apps", "versions": [apps]}]},
-        "/api/v1": {
-            "kind": "APIResourceList",
-            "groupVersion": "v1",
-            "resources": [
-                {"name": "configmaps", "namespaced": True, "kind": "ConfigMap"},
-                {"name": "secrets", "namespaced": True, "kind": "Secret"},
-            ],
-        },
         "/apis/apps/v1": {
             "kind": "APIResourceList",
             "groupVersion": "apps/v1",
             "resources": [{"name": "statefulsets", "namespaced": True, "kind": "StatefulSet"}],
         },
         "/apis/apps/v1/namespaces/rollbook/statefulsets/rollbook-registry": registry,
-        **(more_answers or {}),
+        **more_answers,
     }
     unknown = {"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "NotFound", "code": 404}
 
@@ -1217,158 +1224,7 @@ def api_server(objects, values, more_answers=None, *, ready=1):
         server.shutdown()
 
 
-@pytest.fixture
-def upgrade(objects, render):
-    """Return a function that dry-runs an upgrade and returns its error, or an empty string."""
-
-    def upgraded(before, values, **status):
-        # Helm 4 would go on to validate the objects, which the fake API server does not support. This object
-        # stops it after the chart's own checks have run.
-        stop = {"extraObjects": [{"stop": "{{ fail `all checks passed` }}"}]}
-        with api_server(objects, before, **status) as url:
-            done = render(values | stop, more=("--dry-run=server", "--kube-apiserver", url))
-        assert done.returncode != 0
-        return "" if "all checks passed" in done.stderr else done.stderr
-
-    return upgraded
-
-
-@pytest.mark.parametrize(
-    ("before", "values", "refused"),
-    [
-        ({}, {}, True),
-        ({}, {"required": False}, False),
-        ({"tls": {"existingSecret": "mine", "required": False}}, {}, False),
-    ],
-    ids=["at once", "first both", "then only TLS"],
-)
-def test_tls_change_that_would_disconnect_clients_is_rejected(upgrade, before, values, refused):
-    error = upgrade(before, {"tls": {"existingSecret": "mine", **values}})
-    assert "Set tls.required=false first" in error if refused else not error, error
-
-
-@pytest.mark.parametrize("kept", [False, True])
-def test_scaling_from_one_registry_to_several_takes_two_upgrades(upgrade, kept):
-    error = upgrade({"registry": {"persistence": {"enabled": kept}}}, HA)
-    assert "first upgrade with the same values plus --set registry.replicas=1 --wait" in error
-    assert ("exec rollbook-registry-0 -c registry -- rollbook-records export > records" in error) is not kept
-
-
-@pytest.mark.parametrize(("before", "after"), [(False, True), (True, False), (True, True)])
-def test_persistence_change_is_rejected_with_instructions(upgrade, before, after):
-    error = upgrade(*({"registry": {"persistence": {"enabled": kept}}} for kept in (before, after)))
-    assert ("kubectl --namespace rollbook delete statefulset rollbook-registry" in error) is (before != after)
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "refused"),
-    [
-        ([], ["shop=retail/*", "*=./*"], True),
-        ([], ["shop=retail/*", "*=./*", "*=public/*"], False),
-        (["*=./*", "*=public/*"], ["*=./*"], False),
-    ],
-)
-def test_namespace_rule_that_would_hide_running_pods_is_rejected(upgrade, before, after, refused):
-    error = upgrade({"kubernetesNamespaces": before}, {"kubernetesNamespaces": after})
-    assert 'First upgrade with "*=public/*" as the last rule' in error if refused else not error, error
-
-
-@pytest.mark.parametrize(
-    ("keys", "name", "refused"),
-    [
-        ("KEY\n", "", True),
-        ("# none\nKEY\nnone\n", "", True),
-        ("\n# disabled\n None # for the rollback\r\nKEY\n", "", False),
-        ("KEY\n", "renamed", False),
-        ("# production\rKEY\r", "", True),
-        ("\ufeff# none\r\nKEY\r\n", "", True),
-        ("KEY\r\n".encode("utf-16"), "", True),
-        ("\ufeff# disabled\r\nNONE\r\nKEY\r\n", "", False),
-        ('"none" \r\nKEY\r\n', "", False),
-        ("none\r\n".encode("utf-16") + b"KEY\n", "", False),
-    ],
-)
-def test_keys_cannot_be_taken_from_a_registry_that_still_encrypts(upgrade, keys, name, refused):
-    def values(secret):
-        encryption = {"existingSecret": secret, "key": "ring"}
-        return {"registry": {"persistence": {"enabled": True}}, "store": {"encryption": encryption}}
-
-    secret = {
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "data": {"ring": base64.b64encode(keys.encode() if isinstance(keys, str) else keys).decode()},
-    }
-    answers = {"/api/v1/namespaces/rollbook/secrets/ours": secret}
-    error = upgrade(values("ours"), values(name), more_answers=answers)
-    assert "first disable encryption" in error if refused else not error, error
-
-
-def on_etcd(**values):
-    return {"registry": {"replicas": 3}, "store": {"etcd": {"endpoints": ["https://a:2379"], **values}}}
-
-
-@pytest.mark.parametrize(
-    ("before", "values", "refused"),
-    [
-        (on_etcd(), on_etcd(endpoints=["https://b:2379"]), True),
-        (on_etcd(), on_etcd(endpoints=["https://b:2379"], moved=True), False),
-        (on_etcd(), on_etcd(endpoints=["https://b:2379", "https://a:2379"]), False),
-        (on_etcd(), on_etcd(prefix="/other/"), True),
-        (on_etcd(), {"registry": {"replicas": 3}, "store": {"required": False}}, True),
-        (on_etcd(), HA, True),
-        (HA, HA | {"store": {"etcd": {"prefix": "/other/"}}}, True),
-        (HA, HA | {"etcd": {"enabled": True, "replicas": 5}}, False),
-        # The fake API server has no etcd StatefulSet, as if the user had already deleted it as instructed.
-        (HA, on_etcd(), False),
-    ],
-)
-def test_switching_to_an_empty_store_is_rejected(upgrade, before, values, refused):
-    error = upgrade(before, values)
-    assert "set store.etcd.moved=true" in error if refused else not error, error
-
-
-def with_volume(*, replicas=1, **etcd):
-    return {"registry": {"replicas": replicas, "persistence": {"enabled": True}}, "store": {"etcd": etcd}}
-
-
 ETCD_ENDPOINTS = ["https://a:2379"]
-
-
-@pytest.mark.parametrize(
-    ("before", "values", "complaint"),
-    [
-        (with_volume(endpoints=ETCD_ENDPOINTS), with_volume(), "store.etcd.moveBack=true"),
-        (with_volume(endpoints=ETCD_ENDPOINTS), with_volume(moved=True), ""),
-        (with_volume(endpoints=ETCD_ENDPOINTS), with_volume(endpoints=ETCD_ENDPOINTS, moveBack=True), ""),
-        (with_volume(endpoints=ETCD_ENDPOINTS), with_volume(moveBack=True), "no etcd is configured to read"),
-        (on_etcd(), on_etcd(moveBack=True), "requires registry.replicas=1"),
-        (with_volume(endpoints=ETCD_ENDPOINTS, moveBack=True), with_volume(), ""),
-        (with_volume(endpoints=ETCD_ENDPOINTS, moveBack=True), with_volume(endpoints=ETCD_ENDPOINTS), ""),
-        (
-            with_volume(endpoints=ETCD_ENDPOINTS, moveBack=True),
-            with_volume(endpoints=ETCD_ENDPOINTS, replicas=3),
-            "outdated records",
-        ),
-        (
-            with_volume(endpoints=ETCD_ENDPOINTS, replicas=3),
-            with_volume(endpoints=ETCD_ENDPOINTS),
-            "registry.scaleDown=true",
-        ),
-        (
-            with_volume(endpoints=ETCD_ENDPOINTS),
-            {"store": {"etcd": {"endpoints": ETCD_ENDPOINTS}}},
-            "records are safe in etcd",
-        ),
-    ],
-)
-def test_leaving_etcd_is_allowed_only_in_an_order_that_keeps_the_records(upgrade, before, values, complaint):
-    error = upgrade(before, values)
-    assert complaint in error if complaint else not error, error
-
-
-def test_etcd_is_not_removed_before_the_records_are_back_in_sqlite(upgrade):
-    error = upgrade(with_volume(endpoints=ETCD_ENDPOINTS, moveBack=True), with_volume(), ready=0)
-    assert "have not been moved back to SQLite yet" in error
 
 
 @pytest.mark.parametrize(
@@ -1383,7 +1239,7 @@ def test_etcd_is_not_removed_before_the_records_are_back_in_sqlite(upgrade):
     ],
 )
 def test_init_containers_move_the_records_to_the_store_in_use(objects, etcd, commands):
-    pod = objects(with_volume(**etcd))["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]
+    pod = objects({"store": {"etcd": etcd}})["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]
     found = [" ".join(one["args"]).replace("/var/lib/rollbook/", "") for one in pod.get("initContainers", [])]
     assert found == commands
     uses_etcd = "ROLLBOOK_ETCD_ENDPOINTS" in {variable["name"] for variable in pod["containers"][0]["env"]}
@@ -1393,7 +1249,9 @@ def test_init_containers_move_the_records_to_the_store_in_use(objects, etcd, com
 def test_scaling_down_changes_nothing_but_the_number_of_pods(objects):
     expected = objects(HA)
     expected["StatefulSet/rollbook-registry"]["spec"]["replicas"] = 1
-    assert objects(HA | {"registry": HA["registry"] | {"scaleDown": True}}) == expected
+    found = objects(HA | {"registry": HA["registry"] | {"scaleDown": True}})
+    del found["Job/rollbook-setup"], expected["Job/rollbook-setup"]  # Its input contains the StatefulSet.
+    assert found == expected
 
 
 def test_the_webhook_creates_its_own_certificate_unless_one_is_given(objects):
@@ -1435,7 +1293,9 @@ def notes(helm, tmp_path):
         )
         done = helm(
             *("template", "rollbook", str(chart), "--namespace", "platform", "--kube-version", "1.30.0"),
-            *("--show-only", "templates/notes.yaml", *more),
+            *("--show-only", "templates/notes.yaml"),
+            # This is the size that Helm chooses when it has access to the cluster.
+            *("--set=registry.persistence.size=2Gi", *more),
         )
         assert done.returncode == 0, done.stderr
         return yaml.safe_load(done.stdout)["text"]
@@ -1443,89 +1303,71 @@ def notes(helm, tmp_path):
     return rendered
 
 
-def test_the_notes_list_the_next_steps(notes):
+def test_the_notes_show_how_to_open_the_console_and_log_in(notes):
     text = notes()
-    assert "kubectl -n platform rollout status statefulset,deployment" in text
-    assert "rollbook.io/nacos-client: spring" in text
-    assert "configs.enabled=true" in text
-    assert len(text.splitlines()) < 35
+    assert "http://localhost:8848" in text
+    template = '{{index .data "password" | base64decode | println}}'
+    assert [line.strip() for line in text.splitlines() if line.startswith(" ")] == [
+        "kubectl -n platform port-forward service/rollbook 8848",
+        f"kubectl -n platform get secret rollbook-admin -o go-template='{template}'",
+        "rollbook login localhost:8848 -u nacos",
+    ]
+    assert len(text.splitlines()) <= 12
 
 
-def test_the_notes_start_with_a_warning_if_data_can_be_lost(notes):
-    assert notes().startswith("WARNING: The registry has no volume")
-    assert "WARNING" not in notes("--set=registry.persistence.enabled=true")
+def test_the_notes_use_your_password_secret(notes):
+    text = notes("--set-json", 'registry.nacos.adminPassword={"existingSecret": "mine", "key": "admin.txt"}')
+    assert """get secret mine -o go-template='{{index .data "admin.txt" |""" in text
 
 
-def test_the_notes_show_the_namespace_rules_that_redirected_applications_need(notes):
-    servers = "--set=replacedNacosServers={nacos.infra}"
-    assert "kubernetesNamespaces" not in notes()
-    assert '"shop=dev/*"]' in notes(servers)
-    text = notes(servers, '--set-json=kubernetesNamespaces=["*=./*"]')
-    assert 'kubernetesNamespaces: ["*=./*","shop=public/*"]' in text
+@pytest.mark.parametrize("option", ["tls.required=true", "tls.existingSecret=mine"])
+def test_the_notes_use_https_if_tls_is_required(notes, option):
+    text = notes(f"--set={option}")
+    assert "rollbook login https://localhost:8848 --registry-ca" in text
+    assert "http://" not in text
+
+
+@pytest.mark.parametrize("option", ["registry.nacos.auth=false", "registry.auth=none"])
+def test_the_notes_mention_no_password_without_logins(notes, option):
+    assert "get secret" not in notes(f"--set={option}")
+
+
+def test_the_notes_say_when_to_delete_the_export(notes):
+    assert "imports its records from the Secret exported" in notes("--set=store.importSecret=exported")
 
 
 def test_the_webhook_receives_the_replaced_servers(objects):
     servers = ["nacos.infra:8848", "nacos://a:8848,b", "[fd00::1]:8848"]
     webhook = objects({"replacedNacosServers": servers})["Deployment/rollbook-webhook"]
     variable = {"name": "ROLLBOOK_REPLACED_NACOS_SERVERS", "value": ",".join(servers)}
-    assert webhook["spec"]["template"]["spec"]["containers"][0]["env"] == [variable]
-
-
-def test_the_notes_explain_how_to_create_the_administrator_without_a_secret(notes):
-    auth = ("--set", "registry.nacos.auth=true,registry.persistence.enabled=true")
-    assert "curl -X POST localhost:8848/nacos/v1/auth/users/admin" in notes(*auth)
-
-
-def test_the_notes_omit_the_administrator_with_a_secret(notes):
-    secret = "registry.nacos.auth=true,registry.nacos.adminPassword.existingSecret=mine"
-    assert "users/admin" not in notes("--set", secret)
-
-
-NACOS = "register, change, and remove instances that do not belong to a pod"
-CONFIGS = "registry.persistence.enabled=true,configs.enabled=true"
+    assert webhook["spec"]["template"]["spec"]["containers"][0]["env"].count(variable) == 1
 
 
 @pytest.mark.parametrize(
-    ("values", "expected", "unexpected"),
+    ("options", "expected"),
     [
-        ("", ["any workload in the cluster", NACOS, "registry.nacos.enabled=false"], ["external clients"]),
-        ("registry.nacos.enabled=false", ["read all services"], [NACOS, "Nacos APIs"]),
-        (
-            "registry.nacos.auth=true,registry.persistence.enabled=true",
-            ["rollbook login localhost:8848 -u nacos"],
-            [NACOS],
-        ),
-        ("registry.serviceRoles=true", ["create token default --audience rollbook"], ["-u nacos"]),
-        ("registry.auth=none", ["create, change, and delete any data"], [NACOS]),
-        (CONFIGS, [], ["all configurations", "configs.enabled"]),
-        (f"{CONFIGS},configs.anonymousAccess=read", ["read all configurations"], []),
-        (f"{CONFIGS},configs.anonymousAccess=write", ["read and change all configurations"], []),
-        (
-            "registry.service.type=LoadBalancer",
-            ["external clients that can reach its LoadBalancer Service"],
-            [],
-        ),
-        (
-            "networkPolicy.enabled=true,networkPolicy.clients[0].podSelector.matchLabels.a=b",
-            ["the clients listed in networkPolicy.clients"],
-            ["any workload"],
-        ),
+        ("registry.persistence.enabled=true", []),
+        ("registry.persistence.enabled=false", ["The registry has no volume"]),
+        ("registry.persistence.enabled=false,etcd.enabled=true", []),
+        ("registry.nacos.auth=false", ["can read and join any service"]),
+        ("registry.nacos.auth=false,registry.serviceRoles=true", []),
+        ("registry.auth=none", ["registry.auth is none"]),
+        ("configs.anonymousAccess=read", ["can read all configurations"]),
+        ("configs.anonymousAccess=write", ["can read and change all configurations"]),
+        ("configs.anonymousAccess=write,configs.enabled=false", []),
     ],
 )
-def test_the_notes_list_unauthenticated_apis(notes, values, expected, unexpected):
-    text = notes("--set", values) if values else notes()
-    assert [part for part in expected if part not in text] == []
-    assert [part for part in unexpected if part in text] == []
+def test_the_notes_warn_only_if_a_value_removes_a_protection(notes, options, expected):
+    warnings = [line for line in notes(f"--set={options}").splitlines() if line.startswith("WARNING")]
+    assert len(warnings) == len(expected), warnings
+    for warning, part in zip(warnings, expected, strict=True):
+        assert part in warning
 
 
 @pytest.mark.parametrize("more", [(), ("--set=endpointSlices.networks={10.20.0.0/16}",)])
 def test_the_notes_warn_if_any_address_can_become_an_endpoint(notes, more):
     text = notes("--set=endpointSlices.enabled=true", *more)
     assert ("WARNING: endpointSlices.networks is empty" in text) == (not more)
-
-
-def test_the_notes_warn_of_an_unauthenticated_registry(notes):
-    assert "WARNING: registry.auth is none" in notes("--set", "registry.auth=none")
 
 
 # --- high availability ---
@@ -1543,20 +1385,15 @@ def test_single_registry_has_no_peers_or_prestop_hook(objects):
     assert "initContainers" not in spec
     assert "lifecycle" not in container
     assert "peer" not in json.dumps(container["args"])
-    assert [key for key in found if key.startswith(("Secret/", "StatefulSet/rollbook-etcd"))] == [
-        "Secret/rollbook-snapshot"
-    ]
+    assert [key for key in found if key.startswith(("Secret/", "StatefulSet/rollbook-etcd"))] == []
 
 
-@pytest.mark.parametrize(
-    "values",
-    [
-        {"registry": {"persistence": {"enabled": True}}},
-        {"registry": {"replicas": 3}, "etcd": {"enabled": True}},
-    ],
-)
-def test_a_volume_or_other_replicas_make_the_snapshot_secret_unnecessary(objects, values):
-    assert "rollbook-snapshot" not in json.dumps(objects(values))
+def test_only_a_single_registry_without_a_volume_needs_the_snapshot_secret(objects):
+    assert "Secret/rollbook-snapshot" in objects(NO_VOLUME)
+    assert "rollbook-snapshot" not in json.dumps(objects())
+    assert "rollbook-snapshot" not in json.dumps(
+        objects(HA, more=["--set=registry.persistence.enabled=false"])
+    )
 
 
 def test_peer_addresses_are_published_before_replicas_are_ready(objects):
@@ -1579,7 +1416,7 @@ def test_a_single_registry_can_be_prepared_for_replicas(objects):
 
 
 def test_registries_use_the_bundled_etcd(objects):
-    found = objects(HA)
+    found = objects(HA, more=["--set=registry.persistence.enabled=false"])
     spec, container = registry_pod(found)
     etcd = found["StatefulSet/rollbook-etcd"]
     urls = variables(container)["ROLLBOOK_ETCD_ENDPOINTS"].split(",")
@@ -1749,9 +1586,7 @@ def test_grafana_discovers_the_dashboard(objects):
     )
 
 
-@pytest.mark.parametrize(
-    "bridge", [{}, None, FULL_BRIDGE | {"enabled": False}], ids=["default", "reused", "off"]
-)
+@pytest.mark.parametrize("bridge", [{}, FULL_BRIDGE | {"enabled": False}], ids=["default", "off"])
 def test_a_disabled_bridge_leaves_no_trace(objects, bridge):
     found = objects(EVERYTHING | {"bridge": bridge})
     del found["ConfigMap/rollbook-dashboard"]
@@ -1846,11 +1681,10 @@ def test_the_registrys_network_policy_admits_the_bridge(objects):
         ({"configs": {"public": "both"}}, "configs"),
         ({"serviceAccount": {"name": "rollbook-operator"}}, "the operator's permissions"),
         ({"serviceAccount": {"create": False}}, "you must set bridge.serviceAccount.name"),
-        ({"namespaces": None}, "Use --reset-then-reuse-values"),
     ],
 )
 def test_invalid_bridge_values_are_rejected_with_a_remedy(render, change, complaint):
-    done = render({"bridge": BRIDGE | change})
+    done = render({"bridge": BRIDGE | change, "configs": {"enabled": False}})
     assert done.returncode != 0
     assert complaint in done.stderr
 
@@ -1982,7 +1816,6 @@ def test_incomplete_single_sign_on_values_are_rejected(render, changes, message)
 @pytest.mark.parametrize(
     ("values", "actions", "port"),
     [
-        ({"actions": None, "port": None}, ("config.*",), 443),  # as after an upgrade with --reuse-values
         ({"actions": ["*.delete", "login:denied"], "port": 8065}, ("*.delete", "login:denied"), 8065),
         ({"format": "feishu"}, ("config.*",), 443),
     ],
@@ -2007,9 +1840,8 @@ def test_notification_values_reach_the_registry(objects, monkeypatch, values, ac
     assert {"ports": [{"port": port, "protocol": "TCP"}]} in egress
 
 
-@pytest.mark.parametrize("registry", [{}, {"notifications": None}])
-def test_notifications_are_off_without_a_secret(objects, registry):
-    assert "notif" not in str(objects({"registry": registry})["StatefulSet/rollbook-registry"])
+def test_notifications_are_off_without_a_secret(objects):
+    assert "notif" not in str(objects()["StatefulSet/rollbook-registry"])
 
 
 def test_the_registry_counts_as_local_unless_its_etcd_is_external(objects):

@@ -268,6 +268,8 @@ class FakeKube:
         old = self.objects.get(path)
         if old is None:
             return self._missing(path)
+        if request.method == "DELETE":
+            return web.json_response(self.objects.pop(path))
         if request.method == "PUT":
             if body["metadata"].get("resourceVersion") != old["metadata"]["resourceVersion"]:
                 return self._status(409, "Conflict", path)

@@ -30,15 +30,22 @@ async def log_in(cli, start, tmp_path):
         yield run
 
 
+async def test_a_user_can_log_in_while_logins_are_optional(cli, log_in, tmp_path):
+    settings = {"nacos_auth": False, "nacos_admin_password_file": tmp_path / "password"}
+    assert "Logged in" in (await log_in(0, auth="kubernetes", **settings)).stdout
+    assert (await cli("get", "users", "-o", "name")).stdout == "nacos\n"
+
+
 async def test_a_user_can_log_in_to_a_registry_in_kubernetes_mode(cli, log_in):
     assert "Logged in" in (await log_in(0, auth="kubernetes", nacos_auth=True)).stdout
     assert (await cli("get", "users", "-o", "name")).stdout == "nacos\n"
 
 
 @pytest.mark.parametrize(
-    ("auth", "nacos_auth", "advice"), [("kubernetes", False, "--token-file"), ("none", True, "--auth users")]
+    ("auth", "nacos_auth", "advice"),
+    [("kubernetes", False, "the user does not exist yet"), ("none", True, "--auth users")],
 )
-async def test_login_fails_if_the_native_api_does_not_accept_users(log_in, auth, nacos_auth, advice):
+async def test_login_fails_if_the_native_api_does_not_accept_the_token(log_in, auth, nacos_auth, advice):
     assert advice in (await log_in(1, auth=auth, nacos_auth=nacos_auth)).stderr
     assert not get_contexts_path().exists()
 

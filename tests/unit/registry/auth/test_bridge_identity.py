@@ -99,9 +99,7 @@ async def test_bridge_cannot_write_durable_records_users_or_roles(registry, toke
         ("PUT", "/users/alice", {"password": "a-long-password"}),
         ("PUT", "/roles/viewer", {"users": ["alice"]}),
     ):
-        # Without logins, the registry has no users to manage.
-        expected = 409 if "users" in path and not registry.server.settings.nacos_auth else 403
-        assert (await registry.problem(method, path, json=body, token=token))["status"] == expected, path
+        assert (await registry.problem(method, path, json=body, token=token))["status"] == 403, path
 
 
 @for_each(

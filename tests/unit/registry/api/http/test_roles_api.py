@@ -226,7 +226,7 @@ async def test_permissions_of_pods_and_service_accounts_list_their_sources(start
         assert await list_sources("?client=ops/admin") == [("write", "*", "administrator")]
         assert await list_sources("?client=rollbook/operator") == [("write", "*", "operator")]
         problem = await registry.problem("PUT", "/roles/a", json={"users": ["ann"]}, token=admin)
-        assert problem["field"] == "users"
+        assert problem["field"] == "users[0]", "roles can list users, but this user does not exist"
         assert (await registry.problem("GET", "/roles", token=pod))["code"] == "forbidden"
 
 

@@ -1,0 +1,516 @@
+"""Runs the setup Job's checks on pairs of rendered releases. These tests do not need a cluster."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+import yaml
+from tests.support.kubernetes.chart_renderer import REGISTRY, merge_values, nest_values, read_plan
+
+import test_chart_rendering as rendering
+from rollbook_operator.setup.core.access_checks import check_access
+from rollbook_operator.setup.core.release import Cluster, Registry
+from rollbook_operator.setup.core.report import describe_obstacles, find_obstacles
+from rollbook_operator.setup.core.storage_checks import needs_new_stateful_set
+
+helm, charts = rendering.helm, rendering.charts
+
+HA, NO_VOLUME = rendering.HA, rendering.NO_VOLUME
+OPEN = nest_values({"registry.nacos.auth": False, "registry.serviceRoles": False})
+IMPORT = nest_values({"store.importSecret": "exported"})
+NO_TLS = {"tls": {"generate": False}}
+OWN_CERTIFICATE = {"tls": {"existingSecret": "mine"}}
+CLAIM = "data-rollbook-registry-0"
+EXPORT_COMMAND = "exec rollbook-registry-0 -c registry -- rollbook-records export > records"
+
+
+def observe_cluster(objects, *, ready=1, revision="a", **changes):
+    """Return what the Job would find in a cluster that runs these objects."""
+    status = {"currentRevision": "a", "updateRevision": revision, "readyReplicas": ready}
+    running = Registry(objects[REGISTRY] | {"status": status})
+    etcd = objects.get("StatefulSet/rollbook-etcd")
+    cluster = Cluster(
+        running=running,
+        etcd_members=etcd["spec"]["replicas"] if etcd else 0,
+        has_snapshot_secret="Secret/rollbook-snapshot" in objects,
+        has_network_policy="NetworkPolicy/rollbook-registry" in objects,
+        encryption_keys=b"KEY\n" if running.find_secret("encryption-keys") else b"",
+        bound_claims=frozenset([CLAIM] if running.has_volume else []),
+    )
+    return dataclasses.replace(cluster, **changes)
+
+
+def run_checks(cluster, objects):
+    """Return the Job's message for a release, or an empty string if the checks pass."""
+    obstacles = find_obstacles(read_plan(objects), cluster)
+    message = describe_obstacles(obstacles) if obstacles else ""
+    assert '"' not in message, "Helm 4 escapes double quotes, so the commands and values could not be copied"
+    return message
+
+
+def read_printed_values(message):
+    _, found, text = message.rpartition("add these values to your values file:")
+    return yaml.safe_load(text) if found else {}
+
+
+def assert_message(message, expected):
+    """Assert that the message contains ``expected``, or that the checks passed if that is empty."""
+    if expected:
+        assert expected in message
+    else:
+        assert message == ""
+
+
+def read_access_settings(objects):
+    """Return the registry's flags that determine who can connect, and what they can do."""
+    flags = Registry(objects[REGISTRY]).flags
+    switches = ("nacos-auth", "service-roles", "tls-required", "reject-broken-configs")
+    return {
+        **{name: flags.get(name, "false") for name in switches},
+        **{name: flags.get(name) for name in ("shared-networks", "kubernetes-namespaces")},
+        "anonymous-configs": flags.get("anonymous-configs", "none"),
+    }
+
+
+@pytest.fixture
+def upgrade(charts):
+    """Return a function that checks an upgrade between two sets of values, and returns the Job's message."""
+
+    def check(before, values, **state):
+        return run_checks(observe_cluster(charts.render(before), **state), charts.render(values))
+
+    return check
+
+
+@pytest.mark.parametrize(
+    "values",
+    [{}, NO_VOLUME, HA, rendering.EXTERNAL_ETCD, rendering.EVERYTHING],
+    ids=["defaults", "no volume", "ha", "external etcd", "everything"],
+)
+def test_an_installation_and_an_upgrade_with_the_same_values_pass(charts, upgrade, values):
+    assert run_checks(Cluster(), charts.render(values)) == ""
+    assert upgrade(values, values) == ""
+
+
+# --- values that fall back to their defaults ---
+
+GUARDED_VALUES = [
+    # The path, the running release's value, and an explicit value that accepts the change.
+    ("registry.nacos.auth", False, True),
+    ("registry.serviceRoles", False, True),
+    ("registry.sharedNetworks", {"dev": ["10.0.0.0/8", "fd00::/8"], "test": ["10.1.0.0/16"]}, {}),
+    ("configs.anonymousAccess", "read", "none"),
+    ("configs.anonymousAccess", "write", "none"),
+    ("configs.rejectBroken", True, False),
+    ("tls.required", True, False),
+    ("kubernetesNamespaces", ["shop=retail/*", "*=./*"], []),
+    ("networkPolicy.enabled", True, False),
+    ("backups.enabled", True, False),
+]
+
+
+@pytest.mark.parametrize(("path", "current", "accepted"), GUARDED_VALUES)
+def test_a_guarded_value_changes_only_if_it_is_set_explicitly(upgrade, path, current, accepted):
+    # Pin the roles, which would otherwise follow the logins.
+    common = nest_values({"registry.serviceRoles": False}) if path == "registry.nacos.auth" else {}
+    before = merge_values(common, nest_values({path: current}))
+    message = upgrade(before, common)
+    assert f"{path} is not set, so " in message
+    assert read_printed_values(message) == nest_values({path: current})
+    assert upgrade(before, before) == ""
+    assert upgrade(before, merge_values(common, nest_values({path: accepted}))) == ""
+
+
+def test_backups_of_several_replicas_are_guarded(upgrade):
+    message = upgrade(HA | {"backups": {"enabled": True}}, HA)
+    assert read_printed_values(message) == {"backups": {"enabled": True}}
+
+
+@pytest.mark.parametrize(
+    ("change", "effects"),
+    [
+        ({"registry.nacos.auth": False}, ["roles would no longer restrict"]),
+        ({"registry.auth": "none"}, ["no longer have to log in", "roles would no longer restrict"]),
+    ],
+)
+def test_a_protection_is_not_removed_as_a_side_effect_of_another_value(upgrade, change, effects):
+    message = upgrade({}, nest_values(change))
+    assert [effect for effect in effects if effect not in message] == []
+    assert upgrade({}, merge_values(nest_values(change), OPEN)) == ""
+
+
+def test_disabling_configurations_needs_no_values_for_their_options(upgrade):
+    before = {"configs": {"anonymousAccess": "read", "rejectBroken": True}}
+    assert upgrade(before, {"configs": {"enabled": False}}) == ""
+
+
+def test_extra_arguments_count_in_both_releases(upgrade):
+    values = nest_values({"registry.extraArgs": ["--nacos-auth=false"]})
+    assert upgrade(values, values) == ""
+    assert "registry.nacos.auth is not set" in upgrade(values, {})
+
+
+@pytest.mark.parametrize(
+    "flat",
+    [
+        {"registry.nacos.auth": False},
+        {"registry.nacos.auth": False, "registry.serviceRoles": True},
+        {"tls.existingSecret": "mine"},
+        {"tls.existingSecret": "mine", "tls.required": False},
+        {"store.encryption.existingSecret": "ours", "store.encryption.key": "ring"},
+        {path: current for path, current, _ in GUARDED_VALUES},
+    ],
+    ids=["no logins", "roles without logins", "certificate", "optional TLS", "encryption", "all"],
+)
+def test_the_printed_values_keep_the_current_behavior(charts, flat):
+    before = charts.render(nest_values(flat))
+    cluster = observe_cluster(before)
+    printed = read_printed_values(run_checks(cluster, charts.render()))
+    after = charts.render(printed)
+    assert run_checks(cluster, after) == ""
+    assert read_access_settings(after) == read_access_settings(before)
+
+
+# --- values files ---
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        (
+            "production",
+            {
+                "tls.required": True,
+                "kubernetesNamespaces": ["*=./*"],
+                "store.encryption.existingSecret": "rollbook-keys",
+                "store.encryption.key": "keys",
+            },
+        ),
+        (
+            "nacos",
+            {
+                "registry.nacos.auth": False,
+                "registry.serviceRoles": False,
+                "configs.anonymousAccess": "write",
+            },
+        ),
+        ("ha", {"registry.replicas": 3, "etcd.enabled": True, "etcd.replicas": 3}),
+    ],
+)
+def test_omitting_a_values_file_is_rejected_with_the_values_that_replace_it(charts, name, expected):
+    before = charts.render({}, name)
+    cluster = observe_cluster(before)
+    message = run_checks(cluster, charts.render())
+    assert "If you left out a values file, pass it again" in message
+    assert read_printed_values(message) == nest_values(expected)
+    after = charts.render(read_printed_values(message))
+    assert run_checks(cluster, after) == ""
+    assert read_access_settings(after) == read_access_settings(before)
+
+
+@pytest.mark.parametrize(
+    ("values", "name"), [({}, "nacos"), ({}, "nacos-auth"), (OWN_CERTIFICATE, "production")]
+)
+@pytest.mark.parametrize("more", [(), ("ha",)], ids=["single", "replicated"])
+def test_the_oldest_chart_upgrades_unchanged_with_a_file_that_sets_access(charts, values, name, more):
+    before, after = charts.render(values, name, *more, oldest=True), charts.render(values, name, *more)
+    assert run_checks(observe_cluster(before), after) == ""
+    assert read_access_settings(after) == read_access_settings(before)
+
+
+@pytest.mark.parametrize("files", [(), ("small",)], ids=["defaults", "small"])
+def test_the_oldest_chart_without_a_volume_upgrades_by_following_the_message(charts, files):
+    before = charts.render({}, *files, oldest=True)
+    cluster = observe_cluster(before)
+    message = run_checks(cluster, charts.render({}, *files))
+    assert read_printed_values(message) == OPEN
+    assert EXPORT_COMMAND in message
+    assert "--set store.importSecret=rollbook-records" in message
+
+    after = charts.render(OPEN, *files)
+    assert list(check_access(read_plan(after), cluster)) == []
+    assert EXPORT_COMMAND in run_checks(cluster, after)
+
+    after = charts.render(OPEN | {"store": {"importSecret": "rollbook-records"}}, *files)
+    assert run_checks(dataclasses.replace(cluster, has_export=True), after) == ""
+    assert read_access_settings(after) == read_access_settings(before)
+
+
+def test_the_oldest_chart_with_high_availability_upgrades_with_the_printed_values(charts):
+    cluster = observe_cluster(charts.render({}, "ha", oldest=True))
+    printed = read_printed_values(run_checks(cluster, charts.render({}, "ha")))
+    assert printed == merge_values(OPEN, NO_VOLUME)
+    assert run_checks(cluster, charts.render(printed, "ha")) == ""
+
+
+def test_reusing_the_values_of_the_oldest_chart_does_not_require_tls_unnoticed(charts):
+    # `helm upgrade --reuse-values` passes the old defaults, which include `tls.required: true`.
+    reused = charts.read_oldest_defaults()
+    before = charts.render(oldest=True)
+    cluster = observe_cluster(before)
+    printed = read_printed_values(run_checks(cluster, charts.render(reused)))
+    after = charts.render(merge_values(reused, printed))
+    assert run_checks(cluster, after) == ""
+    assert read_access_settings(after) == read_access_settings(before)
+
+
+def test_omitting_the_production_values_of_the_oldest_chart_keeps_every_protection(charts):
+    before = charts.render(OWN_CERTIFICATE, "production", oldest=True)
+    cluster = observe_cluster(before)
+    printed = read_printed_values(run_checks(cluster, charts.render(OWN_CERTIFICATE)))
+    assert printed.keys() == {"kubernetesNamespaces", "store"}
+    after = charts.render(OWN_CERTIFICATE | printed)
+    assert run_checks(cluster, after) == ""
+    assert read_access_settings(after) == read_access_settings(before)
+
+
+# --- TLS, namespace rules, and encryption ---
+
+
+@pytest.mark.parametrize(
+    ("before", "tls", "expected"),
+    [
+        (NO_TLS, {}, ""),
+        (NO_TLS, {"required": True}, "Set tls.required=false first"),
+        (NO_TLS, {"existingSecret": "mine"}, "tls: {required: false}"),
+        (NO_TLS, {"existingSecret": "mine", "required": True}, "Set tls.required=false first"),
+        (NO_TLS, {"existingSecret": "mine", "required": False}, ""),
+        ({"tls": {"existingSecret": "mine", "required": False}}, {"existingSecret": "mine"}, ""),
+        ({}, {"required": True}, ""),
+        ({}, {"existingSecret": "mine"}, "clients that connect in plaintext would be rejected"),
+        ({}, {"existingSecret": "mine", "required": False}, ""),
+        (OWN_CERTIFICATE, {"required": True}, "tls: {existingSecret: mine}"),
+        (OWN_CERTIFICATE, {"required": True, "generate": True}, ""),
+        (OWN_CERTIFICATE, {"existingSecret": "renamed"}, ""),
+        ({"tls": {"certManager": {"issuer": "ours"}}}, {}, "set tls.certManager again"),
+    ],
+)
+def test_tls_change_that_would_disconnect_clients_is_rejected(upgrade, before, tls, expected):
+    assert_message(upgrade(before, {"tls": tls}), expected)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_rejected"),
+    [
+        ([], ["shop=retail/*", "*=./*"], True),
+        ([], ["shop=retail/*", "*=./*", "*=public/*"], False),
+        (["*=./*", "*=public/*"], ["*=./*"], False),
+    ],
+)
+def test_namespace_rule_that_would_hide_running_pods_is_rejected(upgrade, before, after, is_rejected):
+    message = upgrade({"kubernetesNamespaces": before}, {"kubernetesNamespaces": after})
+    assert_message(message, "First upgrade with '*=public/*' as the last rule" if is_rejected else "")
+
+
+def test_the_first_namespace_rules_need_no_transition_without_sidecars(upgrade):
+    assert upgrade({}, {"kubernetesNamespaces": ["*=./*"], "webhook": {"enabled": False}}) == ""
+
+
+@pytest.mark.parametrize(
+    ("keys", "name", "is_rejected"),
+    [
+        ("KEY\n", "", True),
+        ("# none\nKEY\nnone\n", "", True),
+        ("\n# disabled\n None # for the rollback\r\nKEY\n", "", False),
+        ("KEY\n", "renamed", False),
+        ("# production\rKEY\r", "", True),
+        ("\ufeff# none\r\nKEY\r\n", "", True),
+        ("KEY\r\n".encode("utf-16"), "", True),
+        ("\ufeff# disabled\r\nNONE\r\nKEY\r\n", "", False),
+        ('"none" \r\nKEY\r\n', "", False),
+        ("none\r\n".encode("utf-16") + b"KEY\n", "", False),
+    ],
+)
+def test_keys_cannot_be_taken_from_a_registry_that_still_encrypts(upgrade, keys, name, is_rejected):
+    def encrypt_with(secret):
+        return {"store": {"encryption": {"existingSecret": secret, "key": "ring"}}}
+
+    content = keys.encode() if isinstance(keys, str) else keys
+    message = upgrade(encrypt_with("ours"), encrypt_with(name), encryption_keys=content)
+    assert_message(message, "first disable encryption" if is_rejected else "")
+
+
+# --- volumes ---
+
+
+@pytest.mark.parametrize(("before", "after"), [(NO_VOLUME, {}), ({}, NO_VOLUME)], ids=["add", "remove"])
+def test_the_volume_changes_only_with_an_export(charts, upgrade, before, after):
+    message = upgrade(before, after)
+    assert EXPORT_COMMAND in message
+    assert (
+        "kubectl --namespace rollbook create secret generic rollbook-records --from-file=records" in message
+    )
+    assert "create secret generic exported " in upgrade(before, after | IMPORT)
+    assert upgrade(before, after | IMPORT, has_export=True) == ""
+    cluster = observe_cluster(charts.render(before))
+    assert needs_new_stateful_set(read_plan(charts.render(after | IMPORT)), cluster)
+    assert not needs_new_stateful_set(read_plan(charts.render(before | IMPORT)), cluster)
+
+
+def test_the_message_offers_to_keep_a_volume_but_not_to_stay_without_one(upgrade):
+    assert read_printed_values(upgrade({}, NO_VOLUME)) == nest_values({"registry.persistence.enabled": True})
+    # Staying without a volume would lose the records too, because the upgrade replaces the pod.
+    assert read_printed_values(upgrade(NO_VOLUME, {})) == {}
+
+
+def test_the_import_secret_can_be_omitted_after_the_import(upgrade):
+    assert upgrade(IMPORT, {}) == ""
+
+
+def test_an_outdated_claim_is_not_reused(upgrade):
+    message = upgrade(NO_VOLUME, IMPORT, has_export=True, bound_claims=frozenset([CLAIM]))
+    assert f"the claim {CLAIM} still exists" in message
+    assert "delete pvc -l app.kubernetes.io/instance=rollbook,app.kubernetes.io/component=registry" in message
+
+
+@pytest.mark.parametrize(
+    ("values", "has_export", "is_rejected"),
+    [
+        ({}, False, True),
+        (IMPORT, True, False),
+        ({"store": {"importSecret": ""}}, False, False),
+        (NO_VOLUME, False, False),
+    ],
+    ids=["no export", "export", "records discarded", "still no volume"],
+)
+def test_deleting_the_stateful_set_does_not_bypass_the_import(upgrade, values, has_export, is_rejected):
+    message = upgrade(NO_VOLUME, values, running=None, has_export=has_export)
+    assert_message(message, "The registry's StatefulSet was deleted" if is_rejected else "")
+
+
+@pytest.mark.parametrize(
+    ("flat", "missing"),
+    [
+        ({}, "registry.persistence.storageClass"),
+        ({"registry.persistence.storageClass": "fast"}, ""),
+        ({"registry.persistence.enabled": False}, ""),
+        ({"etcd.enabled": True}, "etcd.persistence.storageClass and registry.persistence.storageClass"),
+        (
+            {"registry.persistence.enabled": False, "backups.enabled": True},
+            "backups.persistence.storageClass",
+        ),
+        (
+            {
+                "registry.persistence.storageClass": "fast",
+                "backups.enabled": True,
+                "backups.persistence.existingClaim": "ours",
+            },
+            "",
+        ),
+    ],
+)
+def test_without_a_default_storage_class_the_message_names_the_values_to_set(charts, flat, missing):
+    message = run_checks(Cluster(can_bind_classless_claims=False), charts.render(nest_values(flat)))
+    assert_message(message, missing and f"Set {missing} to one of the classes")
+
+
+def test_claims_that_are_already_bound_need_no_storage_class(charts):
+    claims = frozenset([CLAIM, "data-rollbook-etcd-0", "rollbook-backups"])
+    cluster = Cluster(can_bind_classless_claims=False, bound_claims=claims)
+    assert run_checks(cluster, charts.render(HA | {"backups": {"enabled": True}})) == ""
+
+
+# --- replicas and etcd ---
+
+ENDPOINTS = ["https://a:2379"]
+
+
+def with_store(*, replicas=1, volume=True, **etcd):
+    return {"registry": {"replicas": replicas, "persistence": {"enabled": volume}}, "store": {"etcd": etcd}}
+
+
+def on_etcd(**etcd):
+    return with_store(replicas=3, **{"endpoints": ENDPOINTS, **etcd})
+
+
+@pytest.mark.parametrize("volume", [False, True])
+def test_scaling_from_one_registry_to_several_takes_two_upgrades(upgrade, volume):
+    message = upgrade({} if volume else NO_VOLUME, HA)
+    assert "first upgrade with the same values plus --set registry.replicas=1 --wait" in message
+    assert (EXPORT_COMMAND in message) is not volume
+
+
+def test_scaling_up_waits_for_the_rollout_that_enables_replication(upgrade):
+    prepared = merge_values(HA, {"registry": {"replicas": 1}})
+    assert upgrade({}, prepared) == ""
+    assert "rollout status statefulset/rollbook-registry" in upgrade(prepared, HA, revision="b")
+    assert upgrade(prepared, HA) == ""
+
+
+def test_scaling_down_to_one_registry_takes_two_upgrades(upgrade):
+    single, scaling = (merge_values(HA, {"registry": r}) for r in ({"replicas": 1}, {"scaleDown": True}))
+    assert "registry.scaleDown=true" in upgrade(HA, single)
+    assert upgrade(HA, scaling) == upgrade(scaling, single) == ""
+
+
+@pytest.mark.parametrize(
+    ("before", "values", "is_rejected"),
+    [
+        (on_etcd(), on_etcd(endpoints=["https://b:2379"]), True),
+        (on_etcd(), on_etcd(endpoints=["https://b:2379"], moved=True), False),
+        (on_etcd(), on_etcd(endpoints=["https://b:2379", "https://a:2379"]), False),
+        (on_etcd(), on_etcd(prefix="/other/"), True),
+        (on_etcd(), merge_values(OPEN, {"registry": {"replicas": 3}, "store": {"required": False}}), True),
+        (on_etcd(), HA, True),
+        (HA, HA | {"store": {"etcd": {"prefix": "/other/"}}}, True),
+        (HA, HA | {"etcd": {"enabled": True, "replicas": 5}}, False),
+    ],
+)
+@pytest.mark.parametrize("common", [{}, NO_VOLUME], ids=["volume", "no volume"])
+def test_switching_to_an_empty_store_is_rejected(upgrade, common, before, values, is_rejected):
+    message = upgrade(merge_values(before, common), merge_values(values, common))
+    assert_message(message, "set store.etcd.moved=true" if is_rejected else "")
+
+
+def test_the_bundled_etcd_must_be_deleted_before_another_replaces_it(upgrade):
+    assert "delete statefulset/rollbook-etcd" in upgrade(HA, on_etcd())
+    assert upgrade(HA, on_etcd(), etcd_members=0) == ""
+
+
+def test_the_bundled_etcd_can_be_removed_after_the_records_have_moved_back(upgrade):
+    assert upgrade(with_store(moveBack=True) | {"etcd": {"enabled": True}}, {}) == ""
+
+
+def test_the_bundled_etcd_cannot_shrink(upgrade):
+    message = upgrade(HA | {"etcd": {"enabled": True, "replicas": 5}}, HA)
+    assert read_printed_values(message) == {"etcd": {"replicas": 5}}
+
+
+@pytest.mark.parametrize(
+    ("before", "values", "expected"),
+    [
+        (with_store(endpoints=ENDPOINTS), with_store(), "store.etcd.moveBack=true"),
+        (with_store(endpoints=ENDPOINTS), with_store(moved=True), ""),
+        (with_store(endpoints=ENDPOINTS), with_store(endpoints=ENDPOINTS, moveBack=True), ""),
+        (with_store(endpoints=ENDPOINTS, moveBack=True), with_store(), ""),
+        (with_store(endpoints=ENDPOINTS, moveBack=True), with_store(endpoints=ENDPOINTS), ""),
+        (with_store(endpoints=ENDPOINTS, moveBack=True), on_etcd(), "outdated records"),
+        (on_etcd(), with_store(endpoints=ENDPOINTS), "registry.scaleDown=true"),
+    ],
+)
+def test_leaving_etcd_is_allowed_only_in_an_order_that_keeps_the_records(upgrade, before, values, expected):
+    assert_message(upgrade(before, values), expected)
+
+
+@pytest.mark.parametrize("volume", [False, True])
+def test_changing_the_volume_needs_no_export_if_the_records_are_in_etcd(upgrade, volume):
+    before, after = (with_store(endpoints=ENDPOINTS, volume=each) for each in (volume, not volume))
+    message = upgrade(before, after)
+    assert "records are safe in etcd" in message
+    assert "kubectl --namespace rollbook delete statefulset rollbook-registry" in message
+    assert upgrade(before, after, running=None) == ""
+
+
+@pytest.mark.parametrize("state", [{"ready": 0}, {"revision": "b"}])
+def test_etcd_is_not_removed_before_the_records_are_back_in_sqlite(upgrade, state):
+    message = upgrade(with_store(endpoints=ENDPOINTS, moveBack=True), with_store(), **state)
+    assert "have not been moved back to SQLite yet" in message
+
+
+@pytest.mark.parametrize(
+    ("etcd", "expected"),
+    [({}, "rolled back to a revision without it"), ({"moved": True}, ""), ({"endpoints": ENDPOINTS}, "")],
+)
+def test_records_in_etcd_are_not_abandoned_after_a_rollback(upgrade, etcd, expected):
+    assert_message(upgrade(NO_VOLUME, with_store(volume=False, **etcd), has_etcd_notice=True), expected)
