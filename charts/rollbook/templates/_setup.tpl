@@ -9,6 +9,7 @@ The input of the setup Job, as JSON. `Plan` in the operator's setup/core/release
 {{- range $path, $value := dict
   "backups.enabled" $values.backups.enabled
   "configs.anonymousAccess" $values.configs.anonymousAccess
+  "configs.enabled" $values.configs.enabled
   "configs.rejectBroken" $values.configs.rejectBroken
   "kubernetesNamespaces" $values.kubernetesNamespaces
   "networkPolicy.enabled" $values.networkPolicy.enabled

@@ -6,6 +6,7 @@ import json
 from typing import NamedTuple
 
 from scenes.callers import count_successes, failed_requests, start_traffic
+from scenes.config_center import InstalledRegistry
 from scenes.release import RELEASE_NAMESPACE, run_cli
 from scenes.stage import wait_until
 
@@ -44,14 +45,16 @@ def read_held_records(stage):
 
 
 def assert_only_stable_pod_was_called(stage, held):
-    """Wait until the callers use the registry's current data, and check every call since the start."""
+    """Wait until the registry's data has replaced what the callers cached, and check every call since the start."""
 
-    def is_current(caller):
-        _, listed = stage.request(caller, f"http://localhost:8849/services/{SERVICE}")
-        return listed["settled"] and not listed["stale"]
+    def is_settled():
+        status, body = registry.request("GET", f"/services/{SERVICE}")
+        return status == 200 and json.loads(body)["settled"]
 
+    registry = InstalledRegistry(stage.kubectl)
+    registry.wait_until_ready()
+    wait_until(is_settled, what="the initial sync is complete", every=1)
     for caller in held.callers:
-        wait_until(lambda caller=caller: is_current(caller), what="the initial sync is complete", every=1)
         before = count_successes(stage, caller)
         wait_until(lambda c=caller, n=before: count_successes(stage, c) > n + 100, what="calls continue")
     assert failed_requests(stage, held.callers) == []

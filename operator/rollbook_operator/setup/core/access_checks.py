@@ -21,6 +21,7 @@ _EFFECTS_OF_DISABLING: Final = {
     "registry.nacos.auth": "Nacos clients would no longer have to log in",
     "registry.serviceRoles": "roles would no longer restrict access to services",
     "registry.sharedNetworks": "private instances would receive everyone's calls",
+    "configs.enabled": "a registry without a volume would stop serving configurations",
     "configs.anonymousAccess": "anonymous clients would lose their access to configurations",
     "configs.rejectBroken": "broken configurations would be accepted",
     "tls.required": "plaintext connections would be accepted",
@@ -48,6 +49,7 @@ def _read_guarded_values(registry: Registry, *, has_network_policy: bool) -> dic
         "registry.nacos.auth": registry.is_on("nacos-auth"),
         "registry.serviceRoles": registry.is_on("service-roles"),
         "registry.sharedNetworks": networks,
+        "configs.enabled": registry.is_on("configs"),
         "configs.anonymousAccess": registry.flags.get("anonymous-configs", "none").removeprefix("none"),
         "configs.rejectBroken": registry.is_on("reject-broken-configs"),
         "tls.required": registry.is_on("tls-required"),
@@ -68,7 +70,7 @@ def _check_unset_values(plan: Plan, cluster: Cluster, running: Registry) -> Iter
     )
     if has_same_certificate and after["tls.required"]:
         del before["tls.required"]
-    # These values have no effect on a registry that the user has told to serve no configurations.
+    # These values have no effect on a registry that serves no configurations.
     if not plan.wanted.is_on("configs"):
         del before["configs.anonymousAccess"], before["configs.rejectBroken"]
     for path, value in before.items():
