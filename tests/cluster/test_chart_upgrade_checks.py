@@ -280,7 +280,7 @@ def test_omitting_the_production_values_of_the_oldest_chart_keeps_every_protecti
         ({}, {"required": True}, ""),
         ({}, {"existingSecret": "mine"}, "clients that connect in plaintext would be rejected"),
         ({}, {"existingSecret": "mine", "required": False}, ""),
-        (OWN_CERTIFICATE, {"required": True}, "tls: {existingSecret: mine}"),
+        (OWN_CERTIFICATE, {"required": True}, "tls: {existingSecret: mine, required: true}"),
         (OWN_CERTIFICATE, {"required": True, "generate": True}, ""),
         (OWN_CERTIFICATE, {"existingSecret": "renamed"}, ""),
         ({"tls": {"certManager": {"issuer": "ours"}}}, {}, "set tls.certManager again"),
@@ -342,14 +342,16 @@ def test_the_volume_changes_only_with_an_export(charts, upgrade, before, after):
         "kubectl --namespace rollbook create secret generic rollbook-records --from-file=records" in message
     )
     assert "create secret generic exported " in upgrade(before, after | IMPORT)
-    assert upgrade(before, after | IMPORT, has_export=True) == ""
+    configs = {"configs": {"enabled": False}} if after == NO_VOLUME else {}
+    assert upgrade(before, after | IMPORT | configs, has_export=True) == ""
     cluster = observe_cluster(charts.render(before))
     assert needs_new_stateful_set(read_plan(charts.render(after | IMPORT)), cluster)
     assert not needs_new_stateful_set(read_plan(charts.render(before | IMPORT)), cluster)
 
 
 def test_the_message_offers_to_keep_a_volume_but_not_to_stay_without_one(upgrade):
-    assert read_printed_values(upgrade({}, NO_VOLUME)) == nest_values({"registry.persistence.enabled": True})
+    keep = {"registry.persistence.enabled": True, "configs.enabled": True}
+    assert read_printed_values(upgrade({}, NO_VOLUME)) == nest_values(keep)
     # Staying without a volume would lose the records too, because the upgrade replaces the pod.
     assert read_printed_values(upgrade(NO_VOLUME, {})) == {}
 

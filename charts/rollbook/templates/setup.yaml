@@ -17,10 +17,10 @@ metadata:
   namespace: {{ .Release.Namespace }}
   {{- include "rollbook.setupMetadata" . | nindent 2 }}
 rules:
-  # RBAC cannot restrict `create` to a name, and only the running registry knows the name of its keys' Secret.
+  # The Job also reads Helm's records and the running registry's keys, whose names the chart cannot know.
   - apiGroups: [""]
     resources: ["secrets"]
-    verbs: ["create", "get"]
+    verbs: ["create", "get", "list"]
   - apiGroups: [""]
     resources: ["configmaps"]
     resourceNames: ["{{ $fullname }}-records-moved"]

@@ -44,8 +44,7 @@ class SetupJob:
         revision that has worked.
         """
         plan = self._plan
-        record = await self._find(f"{self._core}/secrets/{plan.helm_record}")
-        status = record["metadata"]["labels"]["status"] if record else ""
+        status = await self._read_rollback_target()
         if status not in {"deployed", "superseded"}:
             cluster = await self._read_cluster()
             if obstacles := find_obstacles(plan, cluster):
@@ -58,6 +57,14 @@ class SetupJob:
                 await self._kube.request("DELETE", f"{self._stateful_sets}/{plan.name}-registry")
         await self._generate_secrets()
         return ""
+
+    async def _read_rollback_target(self) -> str:
+        """Return the status of the revision that Helm is rolling back to, or an empty string if it is not."""
+        selector = f"owner=helm,name={self._plan.release},status=pending-rollback"
+        if not (await self._kube.get(f"{self._core}/secrets", labelSelector=selector))["items"]:
+            return ""
+        record = await self._find(f"{self._core}/secrets/{self._plan.helm_record}")
+        return str(record["metadata"]["labels"]["status"]) if record else ""
 
     async def _read_cluster(self) -> Cluster:
         plan = self._plan

@@ -78,7 +78,11 @@ def _check_unset_values(plan: Plan, cluster: Cluster, running: Registry) -> Iter
             continue
         effect = (_EFFECTS_OF_DISABLING if value else _EFFECTS_OF_ENABLING).get(path)
         if effect:
-            yield Obstacle(f"{path} is not set, so {effect}.", {path: value})
+            keep = {path: value}
+            if path == "registry.nacos.auth" and "registry.serviceRoles" not in plan.explicit:
+                # Its default follows this value.
+                keep["registry.serviceRoles"] = before["registry.serviceRoles"]
+            yield Obstacle(f"{path} is not set, so {effect}.", keep)
 
 
 def _name_tls_secret(registry: Registry) -> str:
@@ -101,7 +105,7 @@ def _check_certificate(plan: Plan, running: Registry) -> Iterator[Obstacle]:
             "certificate, so clients that trust only its CA would be unable to connect. If cert-manager "
             "issues it, set tls.certManager again instead of tls.existingSecret. To switch to a generated "
             "certificate, set tls.generate=true.",
-            {"tls.existingSecret": current},
+            {"tls.existingSecret": current, "tls.required": running.is_on("tls-required")},
         )
 
 

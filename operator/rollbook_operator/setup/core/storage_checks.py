@@ -45,7 +45,8 @@ def _check_volume(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
     create_secret = f"{plan.kubectl} create secret generic {secret} --from-file=records"
     if running is None:
         was_deleted = cluster.has_snapshot_secret and wanted.has_volume and not wanted.configured_etcd
-        if was_deleted and not cluster.has_export and "store.importSecret" not in plan.explicit:
+        accepts_loss = "store.importSecret" in plan.explicit and not plan.import_secret
+        if was_deleted and not (cluster.has_export or accepts_loss):
             yield Obstacle(
                 "The registry's StatefulSet was deleted, and the new volume would start without its records. "
                 f"Store your export in a Secret, and upgrade with store.importSecret={secret}. To "
@@ -68,8 +69,9 @@ def _check_volume(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
     elif running.uses_etcd and wanted.configured_etcd:
         yield Obstacle(
             f"This upgrade {change} (registry.persistence.enabled), which Kubernetes cannot do in place. The "
-            "durable records are safe in etcd. To make this change, delete the StatefulSet and upgrade "
-            "again. Sidecars serve cached data while the registry is down.\n\n"
+            "durable records are safe in etcd. To make this change, first resolve any other problem in this "
+            "list, because it cannot be checked afterward. Then delete the StatefulSet and upgrade again. "
+            "Sidecars serve cached data while the registry is down.\n\n"
             f"  {plan.kubectl} delete statefulset {plan.name}-registry",
             keep,
         )
@@ -103,9 +105,10 @@ def _check_scaling(plan: Plan, running: Registry) -> Iterator[Obstacle]:
     if current != 1 or wanted == 1:
         return
     if "peers" not in running.flags:
+        warning = " It has no volume, so set store.importSecret in the first step to keep its records."
         yield Obstacle(
             "The running registry does not have replication enabled, so new replicas would start without its "
-            f"data. Scale up in two steps: {in_two_steps}"
+            f"data. Scale up in two steps: {in_two_steps}{'' if running.has_volume else warning}"
         )
     elif running.moves_back and plan.wanted.configured_etcd:
         yield Obstacle(

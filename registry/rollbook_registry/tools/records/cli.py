@@ -292,9 +292,10 @@ def import_(place: str, *, source: Path | None, dry_run: bool, if_empty: bool, *
     options = {name: values.pop(name) for name in ("overwrite", "replace", "keep_unreadable", "force")}
 
     options["is_restore"] = source is not None and (source.is_dir() or is_backup_name(source.name))
+    has_input = source is None or str(source) == "-" or source.exists()
 
     async def work(settings: StorageSettings) -> str:
-        if if_empty and await is_filled(place, settings):
+        if if_empty and await is_filled(place, settings, has_input=has_input):
             return "nothing was imported, because the store already contains records"
         with open_input(source, _report) as stream:
             return await Importer(place, settings, report=_report, **options).run(stream, dry_run=dry_run)

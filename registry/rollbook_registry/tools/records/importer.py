@@ -102,12 +102,16 @@ def open_input(
         ) from None
 
 
-async def is_filled(place: str, settings: StorageSettings) -> bool:
-    """Return whether a store contains records and has no unfinished import."""
+async def is_filled(place: str, settings: StorageSettings, *, has_input: bool) -> bool:
+    """Return whether a store contains records and has no unfinished import.
+
+    An export can be empty, so an empty database also counts as filled once its input has been deleted.
+    """
     if find_missing_file(place, settings) is not None:
         return False
     async with open_records(place, settings, force=True) as opened:
-        return bool(opened.digests) and not any(map(is_import_marker, opened.digests))
+        is_consumed = not has_input and resolve_place(place, settings) != ETCD_PLACE
+        return bool(opened.digests or is_consumed) and not any(map(is_import_marker, opened.digests))
 
 
 @dataclasses.dataclass

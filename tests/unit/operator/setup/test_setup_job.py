@@ -229,10 +229,21 @@ async def test_an_installation_stops_if_its_claim_could_not_be_bound(prepare, ob
 # --- rollbacks ---
 
 
+def start_rollback(objects):
+    name, labels = (
+        "sh.helm.release.v1.book.v4",
+        {"owner": "helm", "name": "book", "status": "pending-rollback"},
+    )
+    objects[f"{SECRETS}/{name}"] = {"metadata": {"name": name, "labels": labels}}
+
+
 @pytest.mark.parametrize("status", ["deployed", "superseded"])
 async def test_a_rollback_to_a_revision_that_has_worked_is_not_checked(prepare, objects, status):
     objects[REGISTRY] = make_registry(logins=False)
     objects[f"{SECRETS}/{HELM_RECORD}"] = {"metadata": {"labels": {"status": status}}}
+    # Argo CD can render the number of a revision that Helm has left behind.
+    assert "registry.nacos.auth is not set" in await prepare()
+    start_rollback(objects)
     assert await prepare() == ""
     assert TLS_SECRET in objects
 
@@ -244,6 +255,7 @@ async def test_a_rollback_to_a_revision_that_has_worked_is_not_checked(prepare, 
 async def test_any_other_revision_is_checked(prepare, objects, kube_server, status, expected):
     objects[REGISTRY] = make_registry(logins=False)
     objects[f"{SECRETS}/{HELM_RECORD}"] = {"metadata": {"labels": {"status": status}}}
+    start_rollback(objects)
     assert expected in await prepare()
     assert list_writes(kube_server) == []
     objects[REGISTRY] = make_registry()
