@@ -45,7 +45,7 @@ def read_held_records(stage):
 
 
 def assert_only_stable_pod_was_called(stage, held):
-    """Wait until the registry's data has replaced what the callers cached, and check every call since the start."""
+    """Wait until the callers no longer rely on their caches, and check every call since the start."""
 
     def is_settled():
         status, body = registry.request("GET", f"/services/{SERVICE}")

@@ -226,7 +226,7 @@ class FakeKube:
         if path.endswith("/secrets") and "labelSelector" in request.query:
             wanted = {tuple(term.split("=")) for term in request.query["labelSelector"].split(",")}
             secrets = (item for name, item in self.objects.items() if name.startswith(f"{path}/"))
-            found = [item for item in secrets if wanted <= item["metadata"].get("labels", {}).items()]
+            found = [item for item in secrets if wanted <= item.get("metadata", {}).get("labels", {}).items()]
             return self._list(found, request, accept)
         if path.endswith("/secrets") and request.method == "GET":
             found = self.objects.get(
