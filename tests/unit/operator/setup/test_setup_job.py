@@ -162,7 +162,7 @@ async def test_nothing_changes_if_a_check_fails(prepare, objects, kube_server):
     objects[REGISTRY] = make_registry(logins=False)
     message = await prepare()
     assert message.startswith("Rollbook stopped before it changed anything")
-    assert message.endswith("{registry: {nacos: {auth: false}}}")
+    assert message.endswith("{registry: {nacos: {auth: false}, serviceRoles: false}}")
     assert list_writes(kube_server) == []
 
 
