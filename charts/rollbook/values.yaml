@@ -39,7 +39,7 @@ audience: rollbook
 # -- Rules that restrict which services the pods in each Kubernetes namespace can register, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`, and `"*=./*"` maps every Kubernetes namespace to the Rollbook namespace of the same name. By default, there are no rules, so pods can register any service, and their Rollbook namespace defaults to `public`. See `docs/guides/access-control.md`.
 kubernetesNamespaces: null
 # -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names lead to Rollbook, and applications keep their own Nacos namespaces. Add a `kubernetesNamespaces` rule for each of those namespaces, such as `shop=public/*`, unless that list is empty and all applications use `public`. See `docs/guides/nacos-applications.md`.
-replacedNacosServers: []
+replacedNacosServers: null
 
 preflight:
   # -- Reject values that lack TLS, logins, service permissions, `kubernetesNamespaces` rules, or durable storage, or that open configurations to anonymous clients. `values-production.yaml` enables this.
@@ -62,8 +62,8 @@ configs:
   persistenceRequired: true
 
 endpointSlices:
-  # -- Maintain the EndpointSlices of Services that have no selector and are annotated with `rollbook.io/endpoints-from`. This grants the operator read access to all Services and write access to all EndpointSlices.
-  enabled: false
+  # -- Maintain the EndpointSlices of Services that have no selector and are annotated with `rollbook.io/endpoints-from`. This grants the operator read access to all Services and write access to all EndpointSlices. Defaults to `false`.
+  enabled: null
   # -- Kubernetes namespaces whose Services can use the annotation. If empty, Services in all namespaces can use it.
   namespaces: []
   # -- Networks, in CIDR notation, whose addresses can become endpoints. If empty, all networks are allowed, so any client that can register an instance can direct a Service's traffic to any address.
@@ -135,7 +135,7 @@ registry:
     # -- Serve the Nacos HTTP API at `/nacos` on port 8848, and send UDP pushes to Nacos 1.x clients.
     http: true
     # -- Additional path for the Nacos HTTP API, such as `/`, for clients that set `contextPath`.
-    contextPath: ""
+    contextPath: null
     # -- Require Nacos clients to log in, unless they connect through their pod's sidecar. If disabled, any client can register and modify instances that do not belong to a pod. Defaults to `true`, unless `registry.auth` is `none`.
     auth: null
     adminPassword:
@@ -151,7 +151,7 @@ registry:
   sharedNetworks: null
   oidc:
     # -- Issuer URL of an OpenID Connect provider. Setting it adds single sign-on to the console. See `docs/guides/single-sign-on.md`.
-    issuer: ""
+    issuer: null
     # -- Client ID of the registry at the provider.
     clientId: ""
     clientSecret:
@@ -187,8 +187,8 @@ registry:
   # -- Time without a heartbeat after which an instance is removed. The recommended value is six times `beatInterval`.
   removeAfter: 30s
   service:
-    # -- Type of the registry's Service.
-    type: ClusterIP
+    # -- Type of the registry's Service. Defaults to `ClusterIP`.
+    type: null
     # -- Annotations to add to the registry's Service.
     annotations: {}
   persistence:
@@ -281,7 +281,7 @@ registry:
 store:
   # -- Require etcd when the registry has more than one replica. If you disable this and `registry.nacos.auth`, replicas can run without etcd, but any write of a durable record (a persistent instance, override, service setting, namespace, or user) returns 501.
   required: true
-  # -- Name of a Secret whose key `records` contains an export, which the registry imports before it starts if its store is empty. Set it for one upgrade to add or remove the registry's volume. See `docs/guides/upgrading.md`.
+  # -- Name of a Secret that carries the records over to a registry that starts with an empty store. The setup Job writes the running registry's records to its key `records`. Set it for one upgrade to add or remove the registry's volume. See `docs/guides/upgrading.md`.
   importSecret: null
   encryption:
     # -- Name of a Secret that contains the keys that encrypt durable records and backups, one per line, each as printed by `openssl rand -base64 32`. If empty, records are stored in plaintext. See `docs/guides/encryption.md`.
@@ -591,8 +591,8 @@ sidecar:
 #       addresses: ["nacos.example:8848"]
 #     direction: import
 bridge:
-  # -- Run the bridge, which synchronizes services and configurations with a remote Nacos or Rollbook registry. It uses the registry image. Changing this value restarts the registry.
-  enabled: false
+  # -- Run the bridge, which synchronizes services and configurations with a remote Nacos or Rollbook registry. It uses the registry image. Changing this value restarts the registry. Defaults to `false`.
+  enabled: null
   # -- Name of this Rollbook installation, such as `east`. The bridge marks exported copies with it, so each installation that shares a remote registry needs a different name. Required if the bridge is enabled.
   name: ""
   remote:

@@ -342,7 +342,7 @@ def test_no_role_allows_reading_secrets_in_all_namespaces(any_objects):
                 registry = tls_volume(any_objects, "StatefulSet/rollbook-registry")
                 assert (rule["resourceNames"], rule["verbs"]) == ([registry["secretName"]], ["list", "watch"])
             elif key == "Role/rollbook-setup":  # it exists only while the Job runs
-                assert rule["verbs"] == ["create", "get"]
+                assert rule["verbs"] == ["create", "get", "list"]
             elif set(rule["verbs"]) != {"create"}:  # "create" can't be limited to a name
                 assert rule["resourceNames"] in (
                     ["rollbook-snapshot"],
@@ -812,6 +812,7 @@ def test_enabling_configs_configures_all_components(objects, store):
 @pytest.mark.parametrize("values", [{}, {"namespaces": ["shop"], "networks": ["10.20.0.0/16"]}])
 def test_disabled_endpoint_slices_add_no_flag_and_no_permission(objects, values):
     found = objects({"endpointSlices": values})
+    del found["Role/rollbook-setup"]  # The Job reads the registry's own Service.
     assert not [flag for flag in flags_of(found, "Deployment/rollbook-operator") if "slices" in flag]
     assert not [rule for *_, rule in rules(found) if {"services", "endpointslices"} & {*rule["resources"]}]
 
@@ -828,6 +829,7 @@ def test_disabled_endpoint_slices_add_no_flag_and_no_permission(objects, values)
 )
 def test_endpoint_slices_change_only_the_operators_flags_and_permissions(objects, values, flags):
     before, after = objects(), objects({"endpointSlices": {"enabled": True, **values}})
+    del after["Job/rollbook-setup"]  # Its input lists the values that are set.
     operator, role = "Deployment/rollbook-operator", "ClusterRole/rollbook-operator"
     assert {key for key in after if after[key] != before.get(key)} == {operator, role}
     assert flags_of(after, operator) == flags_of(before, operator) | {"--endpoint-slices": "true"} | flags
@@ -1589,7 +1591,7 @@ def test_grafana_discovers_the_dashboard(objects):
 @pytest.mark.parametrize("bridge", [{}, FULL_BRIDGE | {"enabled": False}], ids=["default", "off"])
 def test_a_disabled_bridge_leaves_no_trace(objects, bridge):
     found = objects(EVERYTHING | {"bridge": bridge})
-    del found["ConfigMap/rollbook-dashboard"]
+    del found["ConfigMap/rollbook-dashboard"], found["Job/rollbook-setup"]
     assert "bridge" not in json.dumps(found).lower()
 
 

@@ -10,7 +10,7 @@ from tests.support.kubernetes.chart_renderer import REGISTRY, merge_values, nest
 
 import test_chart_rendering as rendering
 from rollbook_operator.setup.core.access_checks import check_access
-from rollbook_operator.setup.core.release import Cluster, Registry
+from rollbook_operator.setup.core.release import Cluster, Registry, read_other_values
 from rollbook_operator.setup.core.report import describe_obstacles, find_obstacles
 from rollbook_operator.setup.core.storage_checks import needs_new_stateful_set
 
@@ -22,7 +22,7 @@ IMPORT = nest_values({"store.importSecret": "exported"})
 NO_TLS = {"tls": {"generate": False}}
 OWN_CERTIFICATE = {"tls": {"existingSecret": "mine"}}
 CLAIM = "data-rollbook-registry-0"
-EXPORT_COMMAND = "exec rollbook-registry-0 -c registry -- rollbook-records export > records"
+IMPORT_OPTION = "--set store.importSecret=rollbook-records"
 
 
 def observe_cluster(objects, *, ready=1, revision="a", **changes):
@@ -35,6 +35,12 @@ def observe_cluster(objects, *, ready=1, revision="a", **changes):
         etcd_members=etcd["spec"]["replicas"] if etcd else 0,
         has_snapshot_secret="Secret/rollbook-snapshot" in objects,
         has_network_policy="NetworkPolicy/rollbook-registry" in objects,
+        other_values=read_other_values(
+            *map(
+                objects.get,
+                ("Service/rollbook", "Deployment/rollbook-operator", "Deployment/rollbook-webhook"),
+            )
+        ),
         encryption_keys=b"KEY\n" if running.find_secret("encryption-keys") else b"",
         bound_claims=frozenset([CLAIM] if running.has_volume else []),
     )
@@ -50,7 +56,7 @@ def run_checks(cluster, objects):
 
 
 def read_printed_values(message):
-    _, found, text = message.rpartition("add these values to your values file:")
+    _, found, text = message.rpartition("and pass it last:")
     return yaml.safe_load(text) if found else {}
 
 
@@ -107,6 +113,10 @@ GUARDED_VALUES = [
     ("kubernetesNamespaces", ["shop=retail/*", "*=./*"], []),
     ("networkPolicy.enabled", True, False),
     ("backups.enabled", True, False),
+    ("registry.nacos.contextPath", "/registry", ""),
+    ("registry.service.type", "NodePort", "ClusterIP"),
+    ("replacedNacosServers", ["nacos.infra.svc:8848", "nacos"], []),
+    ("endpointSlices.enabled", True, False),
 ]
 
 
@@ -120,6 +130,23 @@ def test_a_guarded_value_changes_only_if_it_is_set_explicitly(upgrade, path, cur
     assert read_printed_values(message) == nest_values({path: current})
     assert upgrade(before, before) == ""
     assert upgrade(before, merge_values(common, nest_values({path: accepted}))) == ""
+
+
+@pytest.mark.parametrize(("path", "accepted"), [("bridge.enabled", False), ("registry.oidc.issuer", "")])
+def test_a_feature_with_several_values_stops_only_if_it_is_disabled_explicitly(upgrade, path, accepted):
+    before = nest_values(
+        {
+            "bridge": {"enabled": True, "name": "east", "remote": {"addresses": ["nacos:8848"]}},
+            "registry.oidc": {
+                "issuer": "https://login.example.com",
+                "clientId": "rollbook",
+                "clientSecret": {"existingSecret": "oidc"},
+                "administratorGroups": ["admins"],
+            },
+        }
+    )
+    assert f"{path} is not set" in upgrade(before, {})
+    assert path not in upgrade(before, nest_values({path: accepted}))
 
 
 def test_backups_of_several_replicas_are_guarded(upgrade):
@@ -225,15 +252,14 @@ def test_the_oldest_chart_without_a_volume_upgrades_by_following_the_message(cha
     cluster = observe_cluster(before)
     message = run_checks(cluster, charts.render({}, *files))
     assert read_printed_values(message) == OPEN
-    assert EXPORT_COMMAND in message
-    assert "--set store.importSecret=rollbook-records" in message
+    assert IMPORT_OPTION in message
 
     after = charts.render(OPEN, *files)
     assert list(check_access(read_plan(after), cluster)) == []
-    assert EXPORT_COMMAND in run_checks(cluster, after)
+    assert IMPORT_OPTION in run_checks(cluster, after)
 
     after = charts.render(OPEN | {"store": {"importSecret": "rollbook-records"}}, *files)
-    assert run_checks(dataclasses.replace(cluster, has_export=True), after) == ""
+    assert run_checks(cluster, after) == ""
     assert read_access_settings(after) == read_access_settings(before)
 
 
@@ -336,14 +362,11 @@ def test_keys_cannot_be_taken_from_a_registry_that_still_encrypts(upgrade, keys,
 
 @pytest.mark.parametrize(("before", "after"), [(NO_VOLUME, {}), ({}, NO_VOLUME)], ids=["add", "remove"])
 def test_the_volume_changes_only_with_an_export(charts, upgrade, before, after):
-    message = upgrade(before, after)
-    assert EXPORT_COMMAND in message
-    assert (
-        "kubectl --namespace rollbook create secret generic rollbook-records --from-file=records" in message
-    )
-    assert "create secret generic exported " in upgrade(before, after | IMPORT)
+    assert IMPORT_OPTION in upgrade(before, after)
+    assert "create secret generic exported " in upgrade(before, after | IMPORT, ready=0)
     configs = {"configs": {"enabled": False}} if after == NO_VOLUME else {}
-    assert upgrade(before, after | IMPORT | configs, has_export=True) == ""
+    assert upgrade(before, after | IMPORT | configs) == ""
+    assert upgrade(before, after | IMPORT | configs, ready=0, has_export=True) == ""
     cluster = observe_cluster(charts.render(before))
     assert needs_new_stateful_set(read_plan(charts.render(after | IMPORT)), cluster)
     assert not needs_new_stateful_set(read_plan(charts.render(before | IMPORT)), cluster)
@@ -354,6 +377,14 @@ def test_the_message_offers_to_keep_a_volume_but_not_to_stay_without_one(upgrade
     assert read_printed_values(upgrade({}, NO_VOLUME)) == nest_values(keep)
     # Staying without a volume would lose the records too, because the upgrade replaces the pod.
     assert read_printed_values(upgrade(NO_VOLUME, {})) == {}
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("storageClass", "fast"), ("size", "5Gi"), ("accessModes", ["ReadWriteOncePod"])]
+)
+def test_an_immutable_field_of_the_volume_is_named_before_the_upgrade_starts(upgrade, name, value):
+    before = nest_values({f"registry.persistence.{name}": value})
+    assert read_printed_values(upgrade(before, {})) == before
 
 
 def test_the_import_secret_can_be_omitted_after_the_import(upgrade):
@@ -430,7 +461,7 @@ def on_etcd(**etcd):
 def test_scaling_from_one_registry_to_several_takes_two_upgrades(upgrade, volume):
     message = upgrade({} if volume else NO_VOLUME, HA)
     assert "first upgrade with the same values plus --set registry.replicas=1 --wait" in message
-    assert (EXPORT_COMMAND in message) is not volume
+    assert (IMPORT_OPTION in message) is not volume
 
 
 def test_scaling_up_waits_for_the_rollout_that_enables_replication(upgrade):

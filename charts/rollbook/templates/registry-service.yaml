@@ -11,7 +11,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: {{ .Values.registry.service.type }}
+  type: {{ .Values.registry.service.type | default "ClusterIP" }}
   selector:
     {{- include "rollbook.selectorLabels" $about | nindent 4 }}
   ports:

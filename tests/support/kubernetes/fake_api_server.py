@@ -65,6 +65,7 @@ class FakeKube:
         self.silent = []
         self.requests = []
         self.failures = {}
+        self.exec_messages = []
         self.forbidden = set()
         self.refusal = 403
         self.custom = FakeCustomResources()
@@ -196,6 +197,13 @@ class FakeKube:
         if path in self.forbidden:
             self.requests.append(("REFUSED", path, body))
             return self._status(self.refusal, "Refused", path)
+        if path.endswith("/exec"):
+            stream = web.WebSocketResponse(protocols=["v4.channel.k8s.io"])
+            await stream.prepare(request)
+            for message in self.exec_messages:
+                await stream.send_bytes(message)
+            await stream.close()
+            return stream
         if request.query.get("watch") == "true":
             self.requests.append(("WATCH", path, body))
             return await (self.custom.watch(request) if self.custom.handles(path) else self._watch(request))
@@ -279,7 +287,7 @@ class FakeKube:
             if body["metadata"].get("resourceVersion") != old["metadata"]["resourceVersion"]:
                 return self._status(409, "Conflict", path)
             return self._store(path, body, 200)
-        if request.method == "PATCH" and "/configmaps/" in path:
+        if request.method == "PATCH" and "data" in body:
             return self._store(path, old | {"data": old.get("data", {}) | body["data"]}, 200)
         if request.method == "PATCH":
             assert request.content_type == "application/strategic-merge-patch+json"

@@ -26,6 +26,12 @@ _EFFECTS_OF_DISABLING: Final = {
     "configs.rejectBroken": "broken configurations would be accepted",
     "tls.required": "plaintext connections would be accepted",
     "kubernetesNamespaces": "pods would move to the Rollbook namespace public, and could join any service",
+    "registry.nacos.contextPath": "Nacos clients that use this path would get errors",
+    "registry.oidc.issuer": "single sign-on would stop. It needs the other registry.oidc values too",
+    "registry.service.type": "clients outside the cluster would be unable to connect",
+    "replacedNacosServers": "new pods would connect to the old Nacos servers again",
+    "endpointSlices.enabled": "the endpoints of annotated Services would no longer be updated",
+    "bridge.enabled": "the bridge's copies would disappear. It needs the other bridge values too",
     "networkPolicy.enabled": "the NetworkPolicies would be deleted",
     "backups.enabled": "scheduled backups would stop",
 }
@@ -54,6 +60,9 @@ def _read_guarded_values(registry: Registry, *, has_network_policy: bool) -> dic
         "configs.rejectBroken": registry.is_on("reject-broken-configs"),
         "tls.required": registry.is_on("tls-required"),
         "kubernetesNamespaces": registry.split_flag("kubernetes-namespaces"),
+        "registry.nacos.contextPath": registry.flags.get("nacos-context-path", ""),
+        "registry.oidc.issuer": registry.flags.get("oidc-issuer", ""),
+        "bridge.enabled": "bridge-account" in registry.flags,
         "networkPolicy.enabled": has_network_policy,
         "backups.enabled": "ROLLBOOK_BACKUP_DIR" in registry.env or "backup-status-url" in registry.flags,
     }
@@ -62,7 +71,8 @@ def _read_guarded_values(registry: Registry, *, has_network_policy: bool) -> dic
 def _check_unset_values(plan: Plan, cluster: Cluster, running: Registry) -> Iterator[Obstacle]:
     """Find the values that would change only because they fall back to their defaults."""
     before = _read_guarded_values(running, has_network_policy=cluster.has_network_policy)
-    # NetworkPolicies are off unless the user sets the value, in which case it is not compared.
+    before |= cluster.other_values
+    # NetworkPolicies and the other values are off unless the user sets them, and then they are not compared.
     after = _read_guarded_values(plan.wanted, has_network_policy=False)
     # Removing `tls.required: false` is the last step of a move to the user's own certificate.
     has_same_certificate = running.find_secret("tls") and _name_tls_secret(running) == _name_tls_secret(
@@ -74,7 +84,7 @@ def _check_unset_values(plan: Plan, cluster: Cluster, running: Registry) -> Iter
     if not plan.wanted.is_on("configs"):
         del before["configs.anonymousAccess"], before["configs.rejectBroken"]
     for path, value in before.items():
-        if path in plan.explicit or bool(value) == bool(after[path]):
+        if path in plan.explicit or bool(value) == bool(after.get(path)):
             continue
         effect = (_EFFECTS_OF_DISABLING if value else _EFFECTS_OF_ENABLING).get(path)
         if effect:

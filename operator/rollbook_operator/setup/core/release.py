@@ -54,6 +54,18 @@ class Registry:
         return bool(self._spec.get("volumeClaimTemplates"))
 
     @property
+    def volume_values(self) -> dict[str, Any]:
+        """The immutable values under `registry.persistence`, or an empty mapping if there is no volume."""
+        if not self.has_volume:
+            return {}
+        claim = self._spec["volumeClaimTemplates"][0]["spec"]
+        return {
+            "accessModes": claim["accessModes"],
+            "size": claim["resources"]["requests"]["storage"],
+            "storageClass": claim.get("storageClassName", ""),
+        }
+
+    @property
     def uses_etcd(self) -> bool:
         return "ROLLBOOK_ETCD_ENDPOINTS" in self.env
 
@@ -85,6 +97,23 @@ class Registry:
 
 def _read_env(container: Mapping[str, Any]) -> dict[str, str]:
     return {variable["name"]: variable.get("value", "") for variable in container.get("env") or ()}
+
+
+def read_other_values(
+    service: Mapping[str, Any], operator: Mapping[str, Any], webhook: Mapping[str, Any]
+) -> dict[str, object]:
+    """Return the guarded values that leave no trace in the registry's StatefulSet, if they are not off."""
+
+    def find_container(deployment: Mapping[str, Any]) -> Mapping[str, Any]:
+        return dict(deployment["spec"]["template"]["spec"]["containers"][0]) if deployment else {}
+
+    servers = _read_env(find_container(webhook)).get("ROLLBOOK_REPLACED_NACOS_SERVERS")
+    values = {
+        "registry.service.type": service.get("spec", {}).get("type", "").removeprefix("ClusterIP"),
+        "endpointSlices.enabled": "--endpoint-slices=true" in find_container(operator).get("args", ()),
+        "replacedNacosServers": servers and servers.split(","),
+    }
+    return {path: value for path, value in values.items() if value}
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -133,6 +162,7 @@ class Cluster:
         has_etcd_notice: Whether a revision without a volume has moved the records to etcd.
         has_snapshot_secret: Whether the release has a single registry without a volume, or had one until its
             StatefulSet was deleted.
+        other_values: The result of `read_other_values`.
         has_export: Whether `store.importSecret` names a Secret that contains records.
         encryption_keys: The keys file of the running registry, if any.
         can_bind_classless_claims: Whether a claim that names no StorageClass would get a volume.
@@ -143,6 +173,7 @@ class Cluster:
     has_etcd_notice: bool = False
     has_snapshot_secret: bool = False
     has_network_policy: bool = False
+    other_values: Mapping[str, object] = dataclasses.field(default_factory=dict)
     has_export: bool = False
     encryption_keys: bytes = b""
     bound_claims: frozenset[str] = frozenset()

@@ -40,8 +40,8 @@ def describe_obstacles(obstacles: Sequence[Obstacle]) -> str:
     if keep:
         paragraphs.append(
             "If you left out a values file, pass it again. To accept a change that an unset value would "
-            "cause, set that value explicitly. To keep the current behavior, add these values to your values "
-            "file:"
+            "cause, set that value explicitly. To keep the current behavior, save these values in "
+            "another file, and pass it last:"
         )
         paragraphs.append("  " + yaml.safe_dump(keep, default_flow_style=True, width=math.inf).strip())
     return "\n\n".join(paragraphs)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from rollbook_operator.core.quantities import parse_quantity
 from rollbook_operator.setup.core.release import Obstacle
 
 if TYPE_CHECKING:
@@ -18,6 +19,7 @@ def check_storage(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
     yield from _check_storage_class(plan, cluster)
     yield from _check_volume(plan, cluster)
     if cluster.running is not None:
+        yield from _check_claim_template(plan, cluster.running)
         yield from _check_scaling(plan, cluster.running)
     # These checks overlap, and the first obstacle has the most specific advice.
     for obstacle in _check_etcd(plan, cluster):
@@ -28,6 +30,16 @@ def check_storage(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
 def needs_new_stateful_set(plan: Plan, cluster: Cluster) -> bool:
     """Return whether the registry gains or loses its volume, which Kubernetes cannot change in place."""
     return cluster.running is not None and cluster.running.has_volume != plan.wanted.has_volume
+
+
+def needs_export(plan: Plan, cluster: Cluster) -> bool:
+    """Return whether to save the records in `store.importSecret`, because the new pod starts without them."""
+    running, wanted = cluster.running, plan.wanted
+    if not (plan.import_secret and running and running.is_ready):
+        return False
+    return not (running.has_volume and wanted.has_volume) and not (
+        running.uses_etcd and wanted.configured_etcd
+    )
 
 
 def _check_storage_class(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
@@ -75,17 +87,32 @@ def _check_volume(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
             f"  {plan.kubectl} delete statefulset {plan.name}-registry",
             keep,
         )
-    elif not cluster.has_export:
+    elif not plan.import_secret:
         yield Obstacle(
             f"This upgrade {change} (registry.persistence.enabled), and the new registry would start without "
-            "its records. To carry them over, store them in a Secret:\n\n"
-            f"  {plan.kubectl} exec {plan.name}-registry-0 -c registry -- rollbook-records export > records "
-            f"&& {create_secret}\n\n"
-            f"Then upgrade once with --set store.importSecret={secret}. "
-            "With registry.persistence.enabled=false, the registry loses its records at every upgrade that "
-            "does not import them in this way.",
+            f"its records. To carry them over, upgrade once with --set store.importSecret={secret}, which "
+            "names a Secret to hold them. With registry.persistence.enabled=false, the registry loses its "
+            "records at every upgrade that does not set this value.",
             keep if running.has_volume else {},
         )
+    elif not (running.is_ready or cluster.has_export):
+        yield Obstacle(
+            "The registry is not ready, so its records cannot be exported. Wait until it is ready, or store "
+            f"a backup in the Secret yourself:\n\n  {create_secret}"
+        )
+
+
+def _check_claim_template(plan: Plan, running: Registry) -> Iterator[Obstacle]:
+    current, wanted = running.volume_values, plan.wanted.volume_values
+    for name in sorted(current.keys() & wanted.keys()):
+        normalize = parse_quantity if name == "size" else str
+        if normalize(current[name]) != normalize(wanted[name]):
+            path = f"registry.persistence.{name}"
+            yield Obstacle(
+                f"{path} differs from that of the running registry, and Kubernetes cannot change it in "
+                "place. To expand or replace the volume, see docs/guides/upgrading.md.",
+                {path: current[name]},
+            )
 
 
 def _check_scaling(plan: Plan, running: Registry) -> Iterator[Obstacle]:

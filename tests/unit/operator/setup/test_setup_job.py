@@ -22,6 +22,8 @@ CORE = "/api/v1/namespaces/platform"
 SECRETS = f"{CORE}/secrets"
 TLS_SECRET = f"{SECRETS}/book-generated-tls"
 ADMIN_SECRET = f"{SECRETS}/book-admin"
+EXPORT = f"{SECRETS}/exported"
+SUCCESS = b'\x03{"status":"Success"}'
 HELM_RECORD = "sh.helm.release.v1.book.v2"
 STATEFUL_SETS = "/apis/apps/v1/namespaces/platform/statefulsets"
 REGISTRY = f"{STATEFUL_SETS}/book-registry"
@@ -34,8 +36,9 @@ DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
 
 def make_registry(*, logins=True, volume=True, volumes=()):
     pod = {"containers": [{"args": [f"--nacos-auth={str(logins).lower()}"]}], "volumes": list(volumes)}
-    claims = [{"metadata": {"name": "data"}}] if volume else []
-    return {"spec": {"replicas": 1, "template": {"spec": pod}, "volumeClaimTemplates": claims}}
+    claim = {"spec": {"accessModes": [], "resources": {"requests": {"storage": "1Gi"}}}}
+    spec = {"replicas": 1, "template": {"spec": pod}, "volumeClaimTemplates": [claim] if volume else []}
+    return {"spec": spec, "status": {"readyReplicas": 1}}
 
 
 def make_plan(**changes):
@@ -265,20 +268,34 @@ async def test_any_other_revision_is_checked(prepare, objects, kube_server, stat
 # --- adding and removing the volume ---
 
 
-@pytest.mark.parametrize("had_volume", [False, True])
-async def test_the_stateful_set_is_deleted_only_with_an_export(prepare, objects, kube_server, had_volume):
-    objects[REGISTRY] = make_registry(volume=had_volume)
-    wanted = make_registry(volume=not had_volume)
-    assert "rollbook-records export" in await prepare(stateful_set=wanted)
-    assert "rollbook-records export" in await prepare(stateful_set=wanted, import_secret="exported")
-    for unusable in (make_secret(records=b""), make_secret(other=b"{}"), {"metadata": {}}):
-        objects[f"{SECRETS}/exported"] = unusable
-        assert "rollbook-records export" in await prepare(stateful_set=wanted, import_secret="exported")
+@pytest.mark.parametrize(("had_volume", "has_volume"), [(False, True), (True, False), (False, False)])
+@pytest.mark.parametrize(
+    "earlier", [{}, {EXPORT: make_secret(records=b"outdated") | {"metadata": {}}}], ids=["new", "outdated"]
+)
+async def test_the_latest_records_are_exported(
+    prepare, objects, kube_server, earlier, had_volume, has_volume
+):
+    objects |= {REGISTRY: make_registry(volume=had_volume), **earlier}
+    kube_server.exec_messages = [b"\x01first\n", b"\x02a log line", b"\x01second\n", SUCCESS]
+    assert await prepare(stateful_set=make_registry(volume=has_volume), import_secret="exported") == ""
+    assert read_secret(objects[EXPORT]) == {"records": b"first\nsecond\n"}
+    assert (REGISTRY in objects) is (had_volume == has_volume)
+
+
+@pytest.mark.parametrize("end", [[], [b'\x03{"status":"Failure"}']], ids=["cut off", "failed"])
+async def test_an_incomplete_export_changes_nothing(prepare, objects, kube_server, end):
+    objects[REGISTRY] = make_registry(volume=False)
+    kube_server.exec_messages = [b"\x01first\n", *end]
+    with pytest.raises(KubeError):
+        await prepare(import_secret="exported")
     assert list_writes(kube_server) == []
 
-    objects[f"{SECRETS}/exported"] = make_secret(records=b'{"records":0}\n')
-    assert await prepare(stateful_set=wanted, import_secret="exported") == ""
-    assert REGISTRY not in objects
+
+async def test_records_that_do_not_fit_in_a_secret_change_nothing(prepare, objects, kube_server):
+    objects[REGISTRY] = make_registry(volume=False)
+    kube_server.exec_messages = [b"\x01" + bytes(1 << 20), b"\x01\n", SUCCESS]
+    assert "larger than the 1 MiB" in await prepare(import_secret="exported")
+    assert list_writes(kube_server) == []
 
 
 @pytest.mark.parametrize(
