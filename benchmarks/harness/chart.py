@@ -67,9 +67,10 @@ class Workload:
 
 
 class Chart:
-    """The chart without logins or TLS, rendered with additional ``--set`` assignments.
+    """The chart without logins, TLS, or namespace rules, rendered with additional ``--set`` assignments.
 
-    Both need Secrets that exist only in a cluster. A benchmark that uses TLS provides its own certificate.
+    They need Secrets and pods that exist only in a cluster. A benchmark that uses TLS provides its own
+    certificate.
     """
 
     def __init__(self, *assignments: str) -> None:
@@ -81,6 +82,7 @@ class Chart:
             "--namespace=rollbook",
         ]
         common = ("registry.nacos.auth=false", "tls.generate=false")
+        command.append("--set-json=kubernetesNamespaces=[]")
         command += [f"--set={assignment}" for assignment in (*common, *assignments)]
         rendered = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
         self.workloads = {

@@ -14,6 +14,11 @@
 #
 # Annotated pods need no credentials even with the defaults, so use this file only for other clients, and only
 # on a network that you trust. Consider `networkPolicy.clients`. See docs/guides/spring-boot.md.
+kubernetesNamespaces:
+  # An annotated pod still uses the Rollbook namespace that is named after its Kubernetes namespace.
+  - "*=./*"
+  # Without this rule, those namespaces would be closed to anonymous clients.
+  - "*=*/*"
 configs:
   # Dubbo providers store their service name mappings and metadata as configurations. If you do not use Dubbo,
   # `read` is enough.

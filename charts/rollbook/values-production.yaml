@@ -1,5 +1,4 @@
-# Values for production. In addition to the defaults, they reject plaintext connections, encrypt the records, and
-# keep each pod's registrations and configurations in the Rollbook namespace named after its Kubernetes namespace.
+# Values for production. In addition to the defaults, they reject plaintext connections and encrypt the records.
 #
 # Store a password of at least 8 characters for the administrator, `nacos`, and an encryption key, and install
 # the chart. Keep a copy of the file `keys`, because the records and their backups cannot be read without it. To
@@ -22,10 +21,6 @@ preflight:
   requireSecrets: true
 tls:
   required: true
-# If you set your own rules, repeat this one at the end, because Helm replaces lists. Applications that you
-# redirect with `replacedNacosServers` keep their Nacos namespaces, so they need rules such as "shop=public/*".
-kubernetesNamespaces:
-  - "*=./*"
 store:
   encryption:
     # If the release already contains records, finish with the steps in docs/guides/encryption.md.

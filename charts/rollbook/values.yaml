@@ -36,9 +36,9 @@ logLevel: info
 logFormat: json
 # -- Audience of the service account tokens that sidecars, the operator, and the bridge present to the registry.
 audience: rollbook
-# -- Rules that restrict which services the pods in each Kubernetes namespace can register, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`, and `"*=./*"` maps every Kubernetes namespace to the Rollbook namespace of the same name. By default, there are no rules, so pods can register any service, and their Rollbook namespace defaults to `public`. See `docs/guides/access-control.md`.
+# -- Rules that assign Rollbook namespaces and services to the pods of each Kubernetes namespace, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`. Defaults to `["*=./*"]`, which maps every Kubernetes namespace to the Rollbook namespace of the same name. With an empty list, all pods share `public` and can register any service. See `docs/guides/access-control.md`.
 kubernetesNamespaces: null
-# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names lead to Rollbook, and applications keep their own Nacos namespaces. Add a `kubernetesNamespaces` rule for each of those namespaces, such as `shop=public/*`, unless that list is empty and all applications use `public`. See `docs/guides/nacos-applications.md`.
+# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names lead to Rollbook, and applications keep their own Nacos namespaces. Add a `kubernetesNamespaces` rule for each of those namespaces, such as `shop=public/*`. See `docs/guides/nacos-applications.md`.
 replacedNacosServers: null
 
 preflight:

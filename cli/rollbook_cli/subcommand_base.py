@@ -24,6 +24,7 @@ from rollbook_cli.connection import server_choice
 from rollbook_cli.connection.api_client import ApiClient, RefusedError, UnreachableError, open_http
 from rollbook_cli.connection.namespace_titles import resolve_namespace, warn_of_unknown_namespace
 from rollbook_cli.connection.server_choice import choose_server, load_client_settings
+from rollbook_cli.connection.write_target import check_write_target
 from rollbook_cli.output import exit_codes
 from rollbook_common.program.terminal_output import sanitize_output
 from rollbook_common.settings.command_group import CommandGroup
@@ -114,7 +115,11 @@ def _global_options(context: click.Context) -> list[click.Parameter]:
 
 
 def api_command(
-    name: str, *, needs_server: bool = True, cls: type[click.Command] = CommandWithGlobalOptions
+    name: str,
+    *,
+    needs_server: bool = True,
+    writes: bool = False,
+    cls: type[click.Command] = CommandWithGlobalOptions,
 ) -> Callable[[Callable[..., Awaitable[None]]], click.Command]:
     """Turn an async function into a subcommand.
 
@@ -122,13 +127,21 @@ def api_command(
 
     Without ``--at``, the subcommand normally fails if it finds no server on this machine. If ``needs_server``
     is false, it runs anyway and assumes that a local registry will start later.
+
+    Set ``writes`` if the subcommand always changes something in the selected namespace.
     """
 
     def decorate(function: Callable[..., Awaitable[None]]) -> click.Command:
+        async def check_and_call(api: ApiClient, **options: Any) -> None:
+            # With these options, the namespace does not limit the change.
+            if writes and not (options.get("all_services") or options.get("all_namespaces")):
+                await check_write_target(api, options.get("service", ""))
+            await function(api, **options)
+
         @functools.wraps(function)
         def run(**options: Any) -> None:
             try:
-                bound = functools.partial(function, **options)
+                bound = functools.partial(check_and_call, **options)
                 asyncio.run(run_with_api_client(bound, needs_server=needs_server))
             except KeyboardInterrupt:
                 sys.exit(exit_codes.INTERRUPTED)

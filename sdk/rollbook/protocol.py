@@ -244,7 +244,8 @@ class Find(Frame, frozen=True, kw_only=True):
     because the name is that service's group or the end of its dotted name.
 
     Attributes:
-        services: Services as (namespace, group, service) tuples.
+        services: Services as (namespace, group, service) tuples. If there is only one, the namespace ``*``
+            finds it in every namespace.
     """
 
     id: int

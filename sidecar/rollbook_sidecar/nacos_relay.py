@@ -82,7 +82,8 @@ class NacosRelay:
             "dubbo": str(settings.nacos_dubbo).lower(),
             "spring": str(settings.nacos_spring).lower(),
         }
-        self._description = urlencode({"pod": settings.owner, "ip": settings.ip, **frameworks})
+        pod = {"pod": settings.owner, "ip": settings.ip, "namespace": settings.nacos_namespace}
+        self._description = urlencode(pod | frameworks)
         self._started_at = time.monotonic()
         self._connections: set[asyncio.Task[None]] = set()
         self._log_throttle = LogThrottle(time.monotonic)

@@ -119,6 +119,12 @@ class SidecarSettings(SidecarTuning):
         help="Let the relayed application publish Dubbo's metadata. The webhook sets this option.",
         hidden=True,
     )
+    nacos_namespace: str = setting(
+        "",
+        "Rollbook namespace for relayed Nacos requests that use the default namespace. The webhook sets this "
+        "option.",
+        hidden=True,
+    )
     nacos_spring: bool = setting(
         default=False,
         help="Ask for instance lists that make Spring follow traffic splits. The webhook sets this option.",
@@ -213,8 +219,7 @@ class SidecarSettings(SidecarTuning):
     )
     subscribe: tuple[str, ...] = setting(
         (),
-        "Comma-separated services to subscribe to at startup, each written as service, group@@service or "
-        "namespace/group@@service.",
+        "Comma-separated services to subscribe to at startup, each written as [namespace/][group@@]service.",
     )
     reread_interval: float = setting(
         30.0,

@@ -9,7 +9,7 @@ import json
 
 from clusters import Helm, Kubectl
 from clusters.testbed import Testbed
-from scenes.release import RELEASE_NAMESPACE, ROOT, installed
+from scenes.release import RELEASE_NAMESPACE, ROOT, SHARED, installed
 from scenes.stage import Stage, wait_until
 
 DIRECTORY = ROOT / "tests/support/registry/recorded_pods"
@@ -75,7 +75,7 @@ def main():
     cluster = Testbed()
     kubectl = Kubectl(cluster)
     DIRECTORY.mkdir(exist_ok=True)
-    with installed(Helm(cluster)):
+    with installed(Helm(cluster), SHARED):
         kubectl("create", "namespace", NAMESPACE)
         try:
             stage = Stage(kubectl, NAMESPACE)

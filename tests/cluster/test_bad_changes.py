@@ -34,7 +34,7 @@ class OnCall:
 
     service = "orders"
 
-    def __init__(self, cluster, release, namespace="public"):
+    def __init__(self, cluster, release, namespace):
         self._cluster, self._release, self._namespace = cluster, release, namespace
 
     def run(self, command, **options):
@@ -78,8 +78,8 @@ def stage(release, kubectl, namespace):
 
 
 @pytest.fixture
-def on_call(cluster, release):
-    return OnCall(cluster, release)
+def on_call(cluster, release, namespace):
+    return OnCall(cluster, release, namespace)
 
 
 def make_deployment(stage, name, **container):
@@ -114,7 +114,7 @@ def test_a_bad_setting_and_a_bad_image_of_a_spring_application(cluster, release,
 
     publish(10)
     with java_files(cluster, tmp_path, "spring-pod") as files:
-        annotations = {NACOS_CLIENT: "spring", "rollbook.io/namespace": namespace}
+        annotations = {NACOS_CLIENT: "spring"}
         properties = {"spring.config.import": "nacos:orders.yaml", "warm-up-seconds": 1}
         manifest = spring_provider(files, annotations, "orders", replicas=1, properties=properties)
         manifest["spec"]["template"]["spec"]["containers"][0]["command"][:0] = ["sh", "-c", LAUNCHER, "sh"]

@@ -14,7 +14,7 @@ from tests.support.network.certificates import Authority
 from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from scenes.config_center import InstalledRegistry
-from scenes.release import RELEASE_NAMESPACE, installed, upgrade
+from scenes.release import RELEASE_NAMESPACE, SHARED, installed, upgrade
 from scenes.stage import POD_SECURITY, SECURITY, Stage, stream_logs, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
@@ -135,6 +135,7 @@ def install(cluster, kubectl, helm, release, remote, authority):
     kubectl.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": RELEASE_NAMESPACE}})
     kubectl.apply(*(make_secret(*item) for item in secrets.items()), namespace=RELEASE_NAMESPACE)
     values = (
+        SHARED,
         f"--set=bridge.enabled=true,bridge.name=east,bridge.remote.addresses={{{remote.host}:8848}}",
         "--set=bridge.remote.credentials.existingSecret=nacos-login",
     )

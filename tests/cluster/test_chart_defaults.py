@@ -175,7 +175,10 @@ def describe_effects(found):
 )
 def test_each_values_file_has_the_same_effect_as_in_the_oldest_chart(charts, values, files):
     before, after = charts.render(values, *files, oldest=True), charts.render(values, *files)
-    assert describe_effects(after) == describe_effects(before)
+    # The exception is the namespace rules, which only the production values of the oldest chart contain.
+    expected = describe_effects(before)
+    expected["flags"]["--kubernetes-namespaces"] = "*=./*,*=*/*" if "nacos" in files else "*=./*"
+    assert describe_effects(after) == expected
 
 
 def test_production_values_require_tls_with_the_generated_certificate(charts):

@@ -827,11 +827,17 @@ def test_disabled_endpoint_slices_add_no_flag_and_no_permission(objects, values)
         ),
     ],
 )
-def test_endpoint_slices_change_only_the_operators_flags_and_permissions(objects, values, flags):
+def test_endpoint_slices_change_only_the_operators_flags_and_the_permissions(objects, values, flags):
     before, after = objects(), objects({"endpointSlices": {"enabled": True, **values}})
     del after["Job/rollbook-setup"]  # Its input lists the values that are set.
     operator, role = "Deployment/rollbook-operator", "ClusterRole/rollbook-operator"
-    assert {key for key in after if after[key] != before.get(key)} == {operator, role}
+    # The setup Job lists the Services that a change of the namespace rules would move.
+    setup = "ClusterRole/rollbook-setup"
+    assert {key for key in after if after[key] != before.get(key)} == {operator, role, setup}
+    granted = [rule for rule in after[setup]["rules"] if rule not in before[setup]["rules"]]
+    assert [(rule["resources"], rule["verbs"]) for rule in granted] == [
+        (["pods", "configmaps", "services"], ["list"])
+    ]
     assert flags_of(after, operator) == flags_of(before, operator) | {"--endpoint-slices": "true"} | flags
     added = [rule for rule in after[role]["rules"] if rule not in before[role]["rules"]]
     assert [(*rule["resources"], rule["verbs"]) for rule in added] == [

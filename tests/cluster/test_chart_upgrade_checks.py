@@ -9,6 +9,7 @@ import yaml
 from tests.support.kubernetes.chart_renderer import REGISTRY, merge_values, nest_values, read_plan
 
 import test_chart_rendering as rendering
+from rollbook_common.kubernetes.namespace_users import NamespaceUser
 from rollbook_operator.setup.core.access_checks import check_access
 from rollbook_operator.setup.core.release import Cluster, Registry, read_other_values
 from rollbook_operator.setup.core.report import describe_obstacles, find_obstacles
@@ -18,6 +19,8 @@ helm, charts = rendering.helm, rendering.charts
 
 HA, NO_VOLUME = rendering.HA, rendering.NO_VOLUME
 OPEN = nest_values({"registry.nacos.auth": False, "registry.serviceRoles": False})
+NO_RULES = {"kubernetesNamespaces": []}
+ORDERS = NamespaceUser("shop", "deployment/orders", "public", is_explicit=False)
 IMPORT = nest_values({"store.importSecret": "exported"})
 NO_TLS = {"tls": {"generate": False}}
 OWN_CERTIFICATE = {"tls": {"existingSecret": "mine"}}
@@ -209,7 +212,6 @@ def test_the_printed_values_keep_the_current_behavior(charts, flat):
             "production",
             {
                 "tls.required": True,
-                "kubernetesNamespaces": ["*=./*"],
                 "store.encryption.existingSecret": "rollbook-keys",
                 "store.encryption.key": "keys",
             },
@@ -220,6 +222,7 @@ def test_the_printed_values_keep_the_current_behavior(charts, flat):
                 "registry.nacos.auth": False,
                 "registry.serviceRoles": False,
                 "configs.anonymousAccess": "write",
+                "kubernetesNamespaces": ["*=./*", "*=*/*"],
             },
         ),
         ("ha", {"registry.replicas": 3, "etcd.enabled": True, "etcd.replicas": 3}),
@@ -237,13 +240,14 @@ def test_omitting_a_values_file_is_rejected_with_the_values_that_replace_it(char
 
 
 @pytest.mark.parametrize(
-    ("values", "name"), [({}, "nacos"), ({}, "nacos-auth"), (OWN_CERTIFICATE, "production")]
+    ("values", "name", "rules"),
+    [({}, "nacos", "*=./*,*=*/*"), ({}, "nacos-auth", "*=./*"), (OWN_CERTIFICATE, "production", "*=./*")],
 )
 @pytest.mark.parametrize("more", [(), ("ha",)], ids=["single", "replicated"])
-def test_the_oldest_chart_upgrades_unchanged_with_a_file_that_sets_access(charts, values, name, more):
+def test_the_oldest_chart_gains_only_rules_with_a_file_that_sets_access(charts, values, name, rules, more):
     before, after = charts.render(values, name, *more, oldest=True), charts.render(values, name, *more)
     assert run_checks(observe_cluster(before), after) == ""
-    assert read_access_settings(after) == read_access_settings(before)
+    assert read_access_settings(after) == read_access_settings(before) | {"kubernetes-namespaces": rules}
 
 
 @pytest.mark.parametrize("files", [(), ("small",)], ids=["defaults", "small"])
@@ -251,14 +255,14 @@ def test_the_oldest_chart_without_a_volume_upgrades_by_following_the_message(cha
     before = charts.render({}, *files, oldest=True)
     cluster = observe_cluster(before)
     message = run_checks(cluster, charts.render({}, *files))
-    assert read_printed_values(message) == OPEN
+    assert read_printed_values(message) == OPEN | NO_RULES
     assert IMPORT_OPTION in message
 
-    after = charts.render(OPEN, *files)
+    after = charts.render(OPEN | NO_RULES, *files)
     assert list(check_access(read_plan(after), cluster)) == []
     assert IMPORT_OPTION in run_checks(cluster, after)
 
-    after = charts.render(OPEN | {"store": {"importSecret": "rollbook-records"}}, *files)
+    after = charts.render(OPEN | NO_RULES | {"store": {"importSecret": "rollbook-records"}}, *files)
     assert run_checks(cluster, after) == ""
     assert read_access_settings(after) == read_access_settings(before)
 
@@ -266,7 +270,7 @@ def test_the_oldest_chart_without_a_volume_upgrades_by_following_the_message(cha
 def test_the_oldest_chart_with_high_availability_upgrades_with_the_printed_values(charts):
     cluster = observe_cluster(charts.render({}, "ha", oldest=True))
     printed = read_printed_values(run_checks(cluster, charts.render({}, "ha")))
-    assert printed == merge_values(OPEN, NO_VOLUME)
+    assert printed == merge_values(OPEN | NO_RULES, NO_VOLUME)
     assert run_checks(cluster, charts.render(printed, "ha")) == ""
 
 
@@ -285,7 +289,7 @@ def test_omitting_the_production_values_of_the_oldest_chart_keeps_every_protecti
     before = charts.render(OWN_CERTIFICATE, "production", oldest=True)
     cluster = observe_cluster(before)
     printed = read_printed_values(run_checks(cluster, charts.render(OWN_CERTIFICATE)))
-    assert printed.keys() == {"kubernetesNamespaces", "store"}
+    assert printed.keys() == {"store"}
     after = charts.render(OWN_CERTIFICATE | printed)
     assert run_checks(cluster, after) == ""
     assert read_access_settings(after) == read_access_settings(before)
@@ -317,20 +321,35 @@ def test_tls_change_that_would_disconnect_clients_is_rejected(upgrade, before, t
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "is_rejected"),
+    ("before", "after", "expected"),
     [
-        ([], ["shop=retail/*", "*=./*"], True),
-        ([], ["shop=retail/*", "*=./*", "*=public/*"], False),
-        (["*=./*", "*=public/*"], ["*=./*"], False),
+        ([], None, ["shop=public/*", "*=./*"]),
+        ([], ["*=./*", "*=public/*"], ["shop=public/*", "*=./*", "*=public/*"]),
+        ([], ["shop=public/*", "*=./*"], None),
+        (["*=public/*"], ["*=public/*", "*=./*"], None),
+        (["*=public/*"], None, ["*=public/*"]),
     ],
 )
-def test_namespace_rule_that_would_hide_running_pods_is_rejected(upgrade, before, after, is_rejected):
-    message = upgrade({"kubernetesNamespaces": before}, {"kubernetesNamespaces": after})
-    assert_message(message, "First upgrade with '*=public/*' as the last rule" if is_rejected else "")
+def test_namespace_rules_that_would_move_a_workload_are_rejected(upgrade, before, after, expected):
+    def change_to(rules):
+        values = {} if rules is None else {"kubernetesNamespaces": rules}
+        return upgrade({"kubernetesNamespaces": before}, values, namespace_users=[ORDERS])
+
+    message = change_to(after)
+    assert_message(message, "deployment/orders in shop" if expected else "")
+    assert read_printed_values(message).get("kubernetesNamespaces") == expected
+    assert change_to(expected or after) == ""
 
 
-def test_the_first_namespace_rules_need_no_transition_without_sidecars(upgrade):
-    assert upgrade({}, {"kubernetesNamespaces": ["*=./*"], "webhook": {"enabled": False}}) == ""
+def test_the_default_namespace_rules_are_accepted_if_nothing_would_move(upgrade):
+    assert upgrade(NO_RULES, {}) == ""
+
+
+def test_the_default_namespace_rules_do_not_lock_out_anonymous_clients_unnoticed(upgrade):
+    message = upgrade(OPEN | NO_RULES, OPEN)
+    assert "Anonymous clients and the bridge could no longer register" in message
+    assert read_printed_values(message) == NO_RULES
+    assert upgrade(OPEN | NO_RULES, OPEN | {"kubernetesNamespaces": ["*=./*"]}) == ""
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from scenes.release import RELEASE_NAMESPACE
+from scenes.release import run_cli
 from scenes.stage import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -34,8 +34,7 @@ def test_only_the_port_on_which_nothing_listens_becomes_unhealthy(stage, kubectl
     stage.wait_for_rollout("orders")
 
     def explain():
-        command = ("exec", "deployment/rollbook-operator", "--", "rollbook", "explain", "orders")
-        return " ".join(kubectl("-n", RELEASE_NAMESPACE, *command).split())
+        return " ".join(run_cli(kubectl, "explain", "orders", "-n", stage.namespace).split())
 
     expected = {9000: False, 9001: True, 9002: True, 9003: True}
     wait_until(lambda: health() == expected, what="only the wrong port is unhealthy")

@@ -72,7 +72,7 @@ def test_tokens_and_configurations_are_not_readable_on_the_network(registry, sta
     content, capture = "password: not-for-eavesdroppers\n", tmp_path / "packets"
     stage.wait_for_webhook()
     with capture_packets(cluster, capture):
-        run_cli(stage.kubectl, "config", "put", "captured.yaml", given=content)
+        run_cli(stage.kubectl, "config", "put", "captured.yaml", "-n", stage.namespace, given=content)
         annotations = {"rollbook.io/nacos-client": "other", "rollbook.io/readiness-gate": "false"}
         stage.pod("app", "orders.py", annotations)
         for url in (
@@ -119,7 +119,7 @@ def test_an_upgrade_keeps_an_offline_pod_a_held_canary_and_a_database(registry, 
         names = ("rollbook-admin", "rollbook-generated-tls")
         return stage.kubectl.json("get", "secrets", *names, namespace=RELEASE_NAMESPACE)["items"]
 
-    held = hold_instances(stage)
+    held = hold_instances(stage, stage.namespace)
     records, secrets = read_held_records(stage), read_secrets()
 
     upgrade(helm, "--set=logLevel=warning")

@@ -30,7 +30,8 @@ def find_drain_event(lines):
 
 def event_reasons(kubectl, pod, service="orders"):
     """Return the reasons of the registry events for a pod's instance, oldest first."""
-    events = json.loads(InstalledRegistry(kubectl).call("GET", f"/services/{service}/events"))["events"]
+    path = f"/services/{service}/events?namespace={pod['metadata']['namespace']}"
+    events = json.loads(InstalledRegistry(kubectl).call("GET", path))["events"]
     return [event["reason"] for event in reversed(events) if event["key"].endswith(pod["metadata"]["uid"])]
 
 

@@ -30,7 +30,7 @@ from scenes.callers import count_successes, failed_requests
 from scenes.config_center import InstalledRegistry
 from scenes.local_processes.control_plane import OperatorProcess
 from scenes.local_processes.rights_recorder import Permission, Recorder
-from scenes.release import CHART, OPEN, RELEASE_NAMESPACE, ROOT, installed, upgrade
+from scenes.release import CHART, OPEN, RELEASE_NAMESPACE, ROOT, SHARED, installed, upgrade
 from scenes.stage import SCRIPTS, Stage, wait_until
 from sdks import Sdk, entry
 
@@ -246,7 +246,7 @@ def start_provider(node_address):
 
 @pytest.fixture(scope="module")
 def registry(node_address, images, kubectl, helm):
-    with installed(helm, ENABLED, OPEN):
+    with installed(helm, ENABLED, OPEN, SHARED):
         registry = InstalledRegistry(kubectl)
         registry.wait_until_ready()
         yield registry

@@ -19,7 +19,7 @@ from clusters import UnsupportedError
 from scenes import etcd
 from scenes.config_center import PASSWORD, InstalledRegistry
 from scenes.java_pods import java_command, java_files
-from scenes.release import CHART, RELEASE_NAMESPACE, installed
+from scenes.release import CHART, RELEASE_NAMESPACE, SHARED, installed
 from scenes.stage import IMAGE, Stage
 from sdks import BUILDS, MissingError
 from sdks.frameworks import (
@@ -48,7 +48,7 @@ def install(cluster, images, kubectl, helm):
         raise UnsupportedError(str(error)) from None
 
     def install(*files):
-        stack.enter_context(installed(helm, *(f"--values={CHART / name}" for name in files)))
+        stack.enter_context(installed(helm, SHARED, *(f"--values={CHART / name}" for name in files)))
         registry = InstalledRegistry(kubectl)
         registry.wait_until_ready()
         return registry.address

@@ -201,7 +201,7 @@ async def test_the_route_exposes_only_the_console(browser):
 async def test_a_live_page_receives_updates_for_longer_than_a_request_timeout(browser, release):
     async def expect_an_update(service):
         change = ("exec", "deployment/rollbook-operator", "--", "rollbook", "settings", "set", service)
-        await asyncio.to_thread(release, *change, "--protect-threshold=0.5")
+        await asyncio.to_thread(release, *change, "-n", "public", "--protect-threshold=0.5")
         # The event is only a few bytes long, so a proxy that buffers would hold it back.
         async with asyncio.timeout(5):
             await stream.content.readuntil(b"event: change\ndata:\n\n")

@@ -219,7 +219,7 @@ def test_a_heartbeat_with_instance_data_registers_an_unknown_instance(stage, kub
     uid = kubectl.json("-n", stage.namespace, "get", "pod", "caller")["metadata"]["uid"]
     ip = kubectl.json("-n", stage.namespace, "get", "pod", "caller")["status"]["podIP"]
     identity = {"Authorization": f"Bearer {stage.token('caller')}"}
-    url = f"{REGISTRY}/services/unheard-of/instances/{ip}:9000:DEFAULT:{uid}/beat"
+    url = f"{REGISTRY}/services/unheard-of/instances/{ip}:9000:DEFAULT:{uid}/beat?namespace={stage.namespace}"
 
     status, problem = stage.request("caller", url, method="PUT", **identity)
     assert (status, problem["code"]) == (404, "unknown_instance"), "a light heartbeat has too little data"
@@ -313,15 +313,16 @@ def test_requests_from_other_pods_and_deleted_pods_are_rejected(stage, kubectl):
     _, listed = stage.request("caller", "http://localhost:8849/services/orders")
     key = next(i["key"] for i in listed["instances"] if i["ip"] == ip)
     assert key.endswith(uid)
-    instance = f"{REGISTRY}/services/orders/instances/{key}"
+    instances, query = f"{REGISTRY}/services/orders/instances", f"?namespace={stage.namespace}"
+    instance, beat = f"{instances}/{key}{query}", f"{instances}/{key}/beat{query}"
     full_body = {"ip": ip, "port": 8080, "owner": uid}
 
     for method, url, body in [
-        ("PUT", f"{instance}/beat", None),
-        ("PUT", f"{instance}/beat", full_body),
+        ("PUT", beat, None),
+        ("PUT", beat, full_body),
         ("PATCH", instance, {"weight": 0}),
         ("DELETE", instance, None),
-        ("POST", f"{REGISTRY}/services/orders/instances", full_body),
+        ("POST", instances + query, full_body),
     ]:
         status, problem = stage.request("caller", url, method=method, body=body, **other_auth)
         assert (status, problem["code"]) == (403, "forbidden"), (method, problem)
@@ -335,17 +336,15 @@ def test_requests_from_other_pods_and_deleted_pods_are_rejected(stage, kubectl):
     kubectl("-n", stage.namespace, "delete", "pod", name, "--wait=true")
     wait_until(
         lambda: (
-            (
-                stage.request("caller", f"{instance}/beat", method="PUT", body=full_body, **own_auth)[1] or {}
-            ).get("code")
+            (stage.request("caller", beat, method="PUT", body=full_body, **own_auth)[1] or {}).get("code")
             == "pod_gone"
         ),
         what="the pod is fenced",
     )
     for method, url, body in [
-        ("PUT", f"{instance}/beat", None),
-        ("PUT", f"{instance}/beat", full_body),
-        ("POST", f"{REGISTRY}/services/orders/instances", full_body),
+        ("PUT", beat, None),
+        ("PUT", beat, full_body),
+        ("POST", instances + query, full_body),
     ]:
         status, problem = stage.request("caller", url, method=method, body=body, **own_auth)
         assert (status, problem["code"]) == (410, "pod_gone"), (method, problem)
@@ -386,7 +385,7 @@ def test_instances_and_their_health_survive_a_registry_crash(stage, kubectl):
     states = [s for s in stage.seen("caller") if s.t >= since]
     assert all(s.instances == before for s in states), [s.instances for s in states if s.instances != before]
     identity = {"Authorization": f"Bearer {stage.token('caller')}"}
-    _, answer = stage.request("caller", f"{REGISTRY}/services/orders", **identity)
+    _, answer = stage.request("caller", f"{REGISTRY}/services/orders?namespace={stage.namespace}", **identity)
     assert {i["ip"]: i["healthy"] for i in answer["instances"]} == before, "the new registry lists them all"
     # `rollbook diff` exits with status 1 if the registry and the pods are out of sync.
     diff = ("exec", "deployment/rollbook-operator", "--", "rollbook", "diff")

@@ -1,7 +1,7 @@
 """Tests that official Nacos clients and annotated pods can share a registry on Kubernetes.
 
 The clients run directly on the node, like applications that have not been migrated yet. They are configured
-with only the registry's address, a username, and a password.
+with only the registry's address, a namespace, a username, and a password.
 """
 
 from __future__ import annotations
@@ -22,12 +22,14 @@ GRPC, HTTP = "python", "node"
 
 
 @pytest.fixture
-def connect(rollbook, kubectl, tmp_path):
+def connect(rollbook, kubectl, namespace, tmp_path):
     """Connect clients to the registry in the cluster."""
     kubectl.require_routes()
     pod = kubectl.json("-n", RELEASE_NAMESPACE, "get", "pod", "rollbook-registry-0")
     server = f"{pod['status']['podIP']}:8848"
-    return lambda kind, **options: Sdk(kind, server, tmp_path / kind, **read_login(kubectl), **options)
+    return lambda kind, **options: Sdk(
+        kind, server, tmp_path / kind, namespace=namespace, **read_login(kubectl), **options
+    )
 
 
 @pytest.fixture

@@ -65,7 +65,9 @@ def test_calls_fail_without_the_annotation(spring):
 
 @pytest.mark.thorough
 def test_calls_reach_a_starting_provider_if_only_the_gateway_is_annotated(files, stage):
-    login = spring_login(read_login(stage.kubectl))
+    login = spring_login(read_login(stage.kubectl)) | {
+        "spring.cloud.nacos.discovery.namespace": stage.namespace
+    }
     provider = spring_provider(files, {}, stage.namespace, replicas=1, properties=login)
     with under_load(stage, provider, spring_gateway(files, ANNOTATED, stage.namespace)) as load:
         load.roll()

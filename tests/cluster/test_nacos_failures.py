@@ -28,7 +28,7 @@ from scenes.java_pods import (
     spring_provider,
     under_load,
 )
-from scenes.release import OPEN, RELEASE_NAMESPACE, installed, stopped
+from scenes.release import OPEN, RELEASE_NAMESPACE, SHARED, installed, stopped
 from scenes.stage import Stage, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
@@ -62,7 +62,7 @@ def files(cluster, tmp_path_factory):
 @pytest.fixture
 def install(cluster, images, kubectl, helm):
     with contextlib.ExitStack() as stack:
-        yield lambda *more, **options: stack.enter_context(installed(helm, *more, **options))
+        yield lambda *more, **options: stack.enter_context(installed(helm, SHARED, *more, **options))
 
 
 def keep_calling_until(load, timestamp):

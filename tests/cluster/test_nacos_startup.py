@@ -25,7 +25,7 @@ from scenes.java_pods import (
     under_load,
 )
 from scenes.production import published
-from scenes.release import RELEASE_NAMESPACE, installed, stopped
+from scenes.release import RELEASE_NAMESPACE, SHARED, installed, stopped
 from scenes.stage import IMAGE, Stage, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
@@ -40,7 +40,7 @@ OLD_BUILD = "actuator-2.2"
 
 @pytest.fixture(scope="module")
 def release(cluster, images, kubectl, helm):
-    with installed(helm, "--set=replacedNacosServers={nacos.infra.svc}"):
+    with installed(helm, SHARED, "--set=replacedNacosServers={nacos.infra.svc}"):
         yield kubectl.within(RELEASE_NAMESPACE)
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from clusters import UnsupportedError, testbed
 from scenes import etcd
-from scenes.release import CHART, OPEN, RELEASE_NAMESPACE, installed
+from scenes.release import CHART, OPEN, RELEASE_NAMESPACE, SHARED, installed
 from scenes.stage import Stage, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(900)]
@@ -76,7 +76,7 @@ def shop(cluster, images, kubectl, helm):
         raise UnsupportedError(f"this test runs an enforcer on the node, which it cannot on {cluster.name}")
     etcd.load_etcd_image(cluster)
     options = [f"--values={CHART / 'values-ha.yaml'}", *etcd.SLOW_DISK, f"--set-json={json.dumps(VALUES)}"]
-    options.append(OPEN)  # Only the policies keep these tests' anonymous clients out.
+    options += [OPEN, SHARED]  # Only the policies keep these tests' anonymous clients out.
     notify = {"url": f"http://receiver.{SHOP}/", "signing-secret": base64.b64encode(os.urandom(32)).decode()}
     kubectl.apply(
         manifest("Namespace", RELEASE_NAMESPACE), manifest("Namespace", SHOP, {CLIENT_LABEL: "true"})

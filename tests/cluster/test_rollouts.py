@@ -164,7 +164,9 @@ async def test_pods_without_instances_are_judged_by_kubernetes_and_ctrl_c_reache
     fleet.wait_for_content("pool: 1")
     assert fleet.list_restarted() == [result["failure"]["ip"]]
 
-    guide = GUIDE.read_text().replace("-n rollbook ", f"-n {RELEASE_NAMESPACE} ")
+    guide = (
+        GUIDE.read_text().replace("-n rollbook ", f"-n {RELEASE_NAMESPACE} ").replace("-n shop", "-n public")
+    )
     commands = [line[2:] for line in guide.splitlines() if line.startswith("$ kubectl")]
     propose, roll_out = (
         c.replace("< orders.yaml", "").replace("orders.yaml", fleet.config) for c in commands

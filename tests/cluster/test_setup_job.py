@@ -5,12 +5,13 @@ from __future__ import annotations
 import itertools
 import json
 import re
+import sys
 
 import pytest
 import yaml
 from tests.support.network.certificates import Authority
 
-from clusters.tools import CommandError
+from clusters.tools import CommandError, run
 from scenes.callers import failed_requests, start_traffic
 from scenes.config_center import InstalledRegistry
 from scenes.held_instances import assert_only_stable_pod_was_called, hold_instances, read_held_records
@@ -29,6 +30,7 @@ from scenes.release import (
     OPEN,
     PREVIOUS_RELEASE,
     RELEASE_NAMESPACE,
+    SHARED,
     delete_leftovers,
     installed,
     read_login,
@@ -38,7 +40,7 @@ from scenes.release import (
     upgrade,
 )
 from scenes.stage import Stage, wait_until
-from scenes.upgrades import ALICE, build_revision, read_advice, save_advised_values
+from scenes.upgrades import ALICE, build_revision, read_advice, read_advised_rules, save_advised_values
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
@@ -170,11 +172,11 @@ def sync_like_argo_cd(release, objects):
 
 
 def test_the_job_installs_and_guards_a_release_in_the_order_of_argo_cd(render, release):
-    assert sync_like_argo_cd(release, render("--set=kubernetesNamespaces={*=./*}")) == ""
+    assert sync_like_argo_cd(release, render("--set=kubernetesNamespaces={*=retail/*}")) == ""
     assert_administrator_can_log_in(release)
     before = read_workloads(release)
 
-    assert "{kubernetesNamespaces: ['*=./*']}" in sync_like_argo_cd(release, render())
+    assert "{kubernetesNamespaces: ['*=retail/*']}" in sync_like_argo_cd(release, render())
     assert read_workloads(release) == before
 
 
@@ -190,7 +192,7 @@ def test_an_upgrade_that_omits_the_production_values_stops(cluster, helm, releas
         callers = start_traffic(stage)
 
         advice = reject_upgrade(helm, release, own_values)
-        assert "kubernetesNamespaces is not set" in advice
+        assert "tls.required is not set" in advice
         assert "store.encryption.existingSecret is not set" in advice
         # Answering only the complaint about the key is not enough.
         reject_upgrade(helm, release, own_values, "--set=store.encryption.existingSecret=rollbook-keys")
@@ -221,7 +223,7 @@ def test_the_previous_release_gains_a_volume_under_load_by_following_the_message
     chart = build_revision(cluster, PREVIOUS_RELEASE, tmp_path)
     with installed(helm, f"--set-string=image.tag={PREVIOUS_RELEASE}", chart=chart):
         stage = Stage(release, namespace)
-        held = hold_instances(stage)
+        held = hold_instances(stage, "public")
         records = read_held_records(stage)
         # The provider connects directly and without credentials, which the new defaults would reject.
         provider = spring_provider(files, {}, PROVIDER, replicas=1)
@@ -242,7 +244,8 @@ def test_the_previous_release_gains_a_volume_under_load_by_following_the_message
             # The registry no longer needs the export, even if its pod still refers to it.
             release("delete", "pod", "rollbook-registry-0")
             release("rollout", "status", "statefulset/rollbook-registry", "--timeout=240s")
-            upgrade(helm, values)
+            # The printed rules separate other Kubernetes namespaces, and leave this one where it is.
+            upgrade(helm, values, read_advised_rules(advice))
             assert read_held_records(stage) == records
             assert_only_stable_pod_was_called(stage, held)
             load.wait_for_calls()
@@ -272,3 +275,47 @@ def test_a_client_whose_user_exists_keeps_working_when_logins_become_required(
             load.wait_for_calls()
             assert "ok       rejected clients" in run_cli(release, "doctor")
         assert not load.problems()
+
+
+def test_the_printed_rules_leave_a_running_environment_where_it_is(cluster, helm, release, files, namespace):
+    def run_doctor():
+        address = f"--at=http://{InstalledRegistry(release).address}"
+        command = [sys.executable, "-m", "rollbook.cli", "doctor", address, "--cluster"]
+        return run([*command, f"--kubeconfig={cluster.kubeconfig}"], check=False).stdout
+
+    with installed(helm, SHARED):
+        stage, annotations = Stage(release, namespace), {NACOS_CLIENT: "spring"}
+        held = hold_instances(stage, "public")
+        provider = spring_provider(files, annotations, PROVIDER, replicas=1)
+        with under_load(stage, provider, spring_gateway(files, annotations, PROVIDER)) as load:
+            for options in ((), ("--set=kubernetesNamespaces={*=./*,*=public/*}",)):
+                advice = reject_upgrade(helm, release, *options)
+                assert f"deployment/{PROVIDER} in {namespace}" in advice
+            rules = read_advised_rules(reject_upgrade(helm, release))
+            assert rules.endswith(f'["{namespace}=public/*", "*=./*"]')
+            assert read_advised_rules(run_doctor()) == rules
+
+            upgrade(helm, rules)
+            assert_only_stable_pod_was_called(stage, held)
+            load.roll()
+        assert not load.problems()
+
+
+def test_the_namespace_annotation_applies_to_everything_that_a_pod_does(helm, release, namespace):
+    with installed(helm, f"--set=kubernetesNamespaces={{*=./*,{namespace}=staging/*}}"):
+        stage, staging = Stage(release, namespace), {"rollbook.io/namespace": "staging"}
+        stage.wait_for_webhook()
+        stage.orders("orders", replicas=1, script="shop.py")
+        service = {"rollbook.io/service": "orders"}
+        stage.orders("staged", replicas=1, script="shop.py", annotations=staging | service)
+        for name in (namespace, "staging"):
+            run_cli(release, "config", "put", "app.yaml", "-n", name, given=f"environment: {name}")
+            run_cli(release, "wait", "orders", "-n", name)
+        relay = {NACOS_CLIENT: "other", "rollbook.io/readiness-gate": "false"}
+        stage.pod("app", "configs.py", staging | relay | {"rollbook.io/configs": "app.yaml"})
+
+        (ip,) = stage.ips("staged")
+        assert stage.lines("app")[0]["files"] == {"app.yaml": "environment: staging"}
+        assert {stage.request("app", "http://localhost:8849/proxy/orders/") for _ in range(4)} == {(200, ip)}
+        _, listed = stage.request("app", "http://localhost:8848/nacos/v1/ns/instance/list?serviceName=orders")
+        assert [host["ip"] for host in listed["hosts"]] == [ip]

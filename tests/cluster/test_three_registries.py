@@ -55,7 +55,7 @@ def exec_in_registry(kubectl, *command, ordinal=0, given=None):
 
 
 def register_persistent_instance(kubectl, service, ip):
-    run_cli(kubectl, "register", service, f"{ip}:80")
+    run_cli(kubectl, "register", service, f"{ip}:80", "-n", "public")
 
 
 def ips_on_replica(kubectl, ordinal, service):
@@ -91,8 +91,10 @@ def test_scaling_from_one_registry_to_three_keeps_durable_records(
     upgrade(helm, *HA, "--set", "registry.replicas=1")
     # Right after its restart, the single registry lists only the clients that have reconnected so far.
     whole = frozenset((f"{ip}:8080", True) for ip in ips)
-    wait_until(lambda: Lookups(registry, "orders").fetch() == whole, what="all clients reconnect")
-    with Lookups(registry, "orders") as plain, Lookups(registry, "printers") as persistent:
+    wait_until(
+        lambda: Lookups(registry, "orders", stage.namespace).fetch() == whole, what="all clients reconnect"
+    )
+    with Lookups(registry, "orders", stage.namespace) as plain, Lookups(registry, "printers") as persistent:
         upgrade(helm, *HA)
     for lookups in (plain, persistent):
         assert lookups.failed == []
@@ -122,7 +124,7 @@ async def test_upgrading_the_image_under_load_loses_no_instance(
     async with contextlib.AsyncExitStack() as stack:
         clients = {
             kind: await stack.enter_async_context(
-                Sdk(kind, registry.address, tmp_path / kind, **read_login(kubectl))
+                Sdk(kind, registry.address, tmp_path / kind, namespace=stage.namespace, **read_login(kubectl))
             )
             for kind in ("python", "node")
         }
@@ -130,11 +132,14 @@ async def test_upgrading_the_image_under_load_loses_no_instance(
             await client.register("carts", entry(9000 + number))
             await client.subscribe("orders")
             await client.sees("orders", lambda seen: len(seen.hosts) == 3)
-        with Lookups(registry, "carts") as carts:
+        with Lookups(registry, "carts", stage.namespace) as carts:
             await asyncio.to_thread(
                 wait_until, lambda: carts.lists and len(carts.lists[-1]) == 2, what="both carts", seconds=20
             )
-        with Lookups(registry, "orders") as orders, Lookups(registry, "carts") as carts:
+        with (
+            Lookups(registry, "orders", stage.namespace) as orders,
+            Lookups(registry, "carts", stage.namespace) as carts,
+        ):
             await asyncio.to_thread(upgrade, helm, *HA, "--set", "registry.image.tag=next")
         for client in clients.values():
             seen = client.seen("orders")

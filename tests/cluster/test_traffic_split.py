@@ -135,21 +135,28 @@ def files(cluster, tmp_path):
 
 
 @pytest.fixture
-def java(rollbook, kubectl, tmp_path):
+def java(rollbook, kubectl, namespace, tmp_path):
     """A Nacos Java client that has not been started yet."""
     try:
         BUILDS["java"].ready()
     except MissingError as error:
         raise UnsupportedError(str(error)) from None
     pod = kubectl.json("get", "pod", "rollbook-registry-0", namespace=RELEASE_NAMESPACE)
-    return Sdk("java", f"{pod['status']['podIP']}:8848", tmp_path / "java", **read_login(kubectl))
+    return Sdk(
+        "java",
+        f"{pod['status']['podIP']}:8848",
+        tmp_path / "java",
+        namespace=namespace,
+        **read_login(kubectl),
+    )
 
 
 async def test_every_caller_follows_a_canary_release(files, java, stage, kubectl):
     callers = Callers(stage)
 
     def is_split():
-        listed = InstalledRegistry(kubectl).call("GET", f"/nacos/v1/ns/instance/list?serviceName={SERVICE}")
+        path = f"/nacos/v1/ns/instance/list?serviceName={SERVICE}&namespaceId={stage.namespace}"
+        listed = InstalledRegistry(kubectl).call("GET", path)
         weights = [host["weight"] for host in json.loads(listed)["hosts"] if host["healthy"]]
         return sorted(weights) == [3, 19, 19, 19]
 
@@ -195,11 +202,18 @@ async def test_every_caller_follows_a_canary_release(files, java, stage, kubectl
 
 
 def test_a_split_survives_the_loss_of_the_registry_while_the_operator_is_down(stage, kubectl):
-    service = "split-stock"  # The previous test's policy may still exist, and would conflict with this one.
+    service = "split-stock"
 
     def call(method, path, **parameters):
         registry = InstalledRegistry(kubectl).replica(0)
-        status, body = registry.nacos(method, path, serviceName=service, **read_login(kubectl), **parameters)
+        status, body = registry.nacos(
+            method,
+            path,
+            serviceName=service,
+            namespaceId=stage.namespace,
+            **read_login(kubectl),
+            **parameters,
+        )
         assert status == 200, body
         return body
 

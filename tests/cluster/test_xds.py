@@ -48,7 +48,8 @@ def test_no_grpc_calls_fail_during_rolling_updates(files, stage, kubectl, namesp
     commands = {library: install_client(library, files) for library in libraries}
 
     def is_registered():
-        instances = json.loads(InstalledRegistry(kubectl).call("GET", f"/services/{service}"))["instances"]
+        path = f"/services/{service}?namespace={namespace}"
+        instances = json.loads(InstalledRegistry(kubectl).call("GET", path))["instances"]
         return any(instance["healthy"] and instance["ip"] in stage.ips(service) for instance in instances)
 
     def results(library):

@@ -27,6 +27,11 @@ says otherwise.
 {{- .Values.configs.anonymousAccess | default "none" -}}
 {{- end -}}
 
+{{/* The namespace rules, separated by commas. */}}
+{{- define "rollbook.namespaceRules" -}}
+{{- if kindIs "invalid" .Values.kubernetesNamespaces }}*=./*{{ else }}{{ join "," .Values.kubernetesNamespaces }}{{ end -}}
+{{- end -}}
+
 {{- define "rollbook.logins" -}}
 {{- include "rollbook.switch" (list .Values.registry.nacos.auth (ne .Values.registry.auth "none")) -}}
 {{- end -}}

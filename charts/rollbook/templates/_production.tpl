@@ -30,9 +30,9 @@ tls.required=false, which a running installation needs while its sidecars move t
 {{- if not (include "rollbook.serviceRoles" .) -}}
 {{- $problems = append $problems "Every user could change any service. Set registry.serviceRoles=true." -}}
 {{- end -}}
-{{- if not .Values.kubernetesNamespaces -}}
+{{- if not (include "rollbook.namespaceRules" .) -}}
 {{- $problems = append $problems "Every pod could join any service. Add a rule such as \"*=./*\" to kubernetesNamespaces." -}}
-{{- else if has "*=*/*" .Values.kubernetesNamespaces -}}
+{{- else if has "*=*/*" (include "rollbook.namespaceRules" . | splitList ",") -}}
 {{- $problems = append $problems "Every pod could join any service. Remove the rule \"*=*/*\" from kubernetesNamespaces." -}}
 {{- end -}}
 {{- if not (include "rollbook.hasDurableStore" .) -}}

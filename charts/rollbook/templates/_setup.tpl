@@ -49,7 +49,6 @@ The input of the setup Job, as JSON. `Plan` in the operator's setup/core/release
   "stateful_set" (include (print .Template.BasePath "/registry-statefulset.yaml") . | fromYaml)
   "explicit" $explicit
   "etcd_members" (ternary (int $values.etcd.replicas) 0 $values.etcd.enabled)
-  "has_webhook" $values.webhook.enabled
   "classless_claims" $claims
   "import_secret" ($values.store.importSecret | default "")
   "tls_secret" (include "rollbook.generatedTlsSecret" .)

@@ -33,8 +33,8 @@ spec:
             - --registry-ca=/etc/rollbook/tls/ca.crt
             {{- end }}
             - --token-file=/var/run/secrets/rollbook/token
-            {{- with .Values.kubernetesNamespaces }}
-            - {{ printf "--kubernetes-namespaces=%s" (join "," .) | quote }}
+            {{- with include "rollbook.namespaceRules" . }}
+            - {{ printf "--kubernetes-namespaces=%s" . | quote }}
             {{- end }}
             {{- if include "rollbook.configs" . }}
             - --configs=true

@@ -96,8 +96,8 @@ spec:
             {{- end }}
             - --auth={{ .Values.registry.auth }}
             - --audience={{ .Values.audience }}
-            {{- with .Values.kubernetesNamespaces }}
-            - {{ printf "--kubernetes-namespaces=%s" (join "," .) | quote }}
+            {{- with include "rollbook.namespaceRules" . }}
+            - {{ printf "--kubernetes-namespaces=%s" . | quote }}
             {{- end }}
             - --operator-account={{ .Release.Namespace }}/{{ include "rollbook.serviceAccountName" (dict "root" $ "component" "operator") }}
             {{- if include "rollbook.bridge" . }}

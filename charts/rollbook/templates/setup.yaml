@@ -71,6 +71,20 @@ rules:
   - apiGroups: [""]
     resources: ["persistentvolumes"]
     verbs: ["list"]
+  # A change of the namespace rules could move these objects.
+  - apiGroups: [""]
+    resources:
+      - pods
+      {{- if include "rollbook.configs" . }}
+      - configmaps
+      {{- end }}
+      {{- if include "rollbook.endpointSlices" . }}
+      - services
+      {{- end }}
+    verbs: ["list"]
+  - apiGroups: ["rollbook.io"]
+    resources: ["serviceregistrations", "externalinstances", "servicepolicies"]
+    verbs: ["list"]
 {{- range $kind, $role := dict "Role" $name "ClusterRole" $clusterName }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -46,8 +46,8 @@ spec:
             - --sidecar-metrics=true
             {{- end }}
             - --audience={{ .Values.audience }}
-            {{- with .Values.kubernetesNamespaces }}
-            - {{ printf "--kubernetes-namespaces=%s" (join "," .) | quote }}
+            {{- with include "rollbook.namespaceRules" . }}
+            - {{ printf "--kubernetes-namespaces=%s" . | quote }}
             {{- end }}
             - --configs={{ eq (include "rollbook.configs" .) "true" }}
             - --service-name={{ include "rollbook.fullname" . }}-webhook

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
 
 
-@api_command("delete")
+@api_command("delete", writes=True)
 @data_id_pattern_argument()
 @click.option(
     "--yes",

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
 
 
-@api_command("detach")
+@api_command("detach", writes=True)
 @data_id_pattern_argument()
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 async def detach_configs(api: ApiClient, data_id: str, *, yes: bool) -> None:

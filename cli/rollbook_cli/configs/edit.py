@@ -81,7 +81,7 @@ class EditedFile:
         return self.path.read_bytes() if self.path.exists() else b""
 
 
-@api_command("edit")
+@api_command("edit", writes=True)
 @data_id_argument
 @click.option("--yes", "-y", is_flag=True, help="Publish the edited content without asking for confirmation.")
 @note_option

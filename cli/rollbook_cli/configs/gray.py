@@ -114,7 +114,7 @@ async def list_gray_releases(api: ApiClient, data_id: str, output: str) -> None:
     )
 
 
-@api_command("start")
+@api_command("start", writes=True)
 @data_id_argument
 @click.argument("file", type=click.Path(), default=STANDARD_INPUT)
 @click.option(
@@ -153,7 +153,7 @@ async def start_gray_release(
         await _warn_of_unused_addresses(api, data_id, release.ips)
 
 
-@api_command("promote")
+@api_command("promote", writes=True)
 @data_id_argument
 @_name_argument
 @_tag_option
@@ -175,7 +175,7 @@ async def promote_gray_release(
     await warn_of_kept_clients(api, data_id)
 
 
-@api_command("stop")
+@api_command("stop", writes=True)
 @data_id_argument
 @_name_argument
 @_tag_option

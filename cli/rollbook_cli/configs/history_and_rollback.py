@@ -49,7 +49,7 @@ def _describe_change(version: ConfigInfo) -> str:
     return ": ".join(filter(None, (rollback, proposer, version.note)))
 
 
-@api_command("rollback")
+@api_command("rollback", writes=True)
 @data_id_argument
 @click.argument("version", type=click.IntRange(min=1), required=False)
 @note_option

@@ -25,6 +25,7 @@ import click
 from rollbook.errors import Problem
 from rollbook.model.config_responses import ConfigHistory
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, ConfigKey, compute_md5, guess_config_type
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.net.http_client import config_url_path, make_scope_query
 from rollbook_cli.configs.content import (
     change_after_question,
@@ -40,6 +41,7 @@ from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.connection.namespace_titles import describe_namespace, format_namespace
+from rollbook_cli.connection.write_target import check_write_target, find_unread_namespaces
 from rollbook_cli.output.formats import format_time, no_headers_option
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.api.responses import Namespaces
@@ -241,6 +243,8 @@ async def import_configs(
             _warn(warning)
         for name, reason in archive.losses + archive.documents:
             _warn(f"skipping {name}: {reason}")
+        if any(not item.config.namespace or item.config.namespace == DEFAULT_NAMESPACE for item in readable):
+            await check_write_target(api)
         planned = await _plan_imports(api, readable, skip_existing=skip_existing)
         if if_changed != "overwrite" and not skip_existing:
             planned = await _exclude_outdated(
@@ -467,6 +471,12 @@ async def _publish_all(
     for item in track_progress(planned, "Checking syntax"):
         _check_content(archive, item)
     await warn_of_all_kept_clients(api, {_locate(api, item.config) for item in planned})
+    for name in await find_unread_namespaces(api, {_locate(api, item.config).namespace for item in planned}):
+        _warn(
+            f"no running pod is known to read namespace {name}, and no rule names it. Applications that "
+            f"expect these configurations would start without them, unless kubernetesNamespaces has a rule "
+            f"such as KUBERNETES_NAMESPACE={name}/*"
+        )
     question = "Apply these changes?"
     if isinstance(archive, ConfigArchive) and not yes:
         question = f"Publish these configurations to namespace {await describe_namespace(api)}?"

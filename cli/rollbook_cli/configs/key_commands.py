@@ -61,7 +61,7 @@ print_option = click.option(
 )
 
 
-@api_command("promote")
+@api_command("promote", writes=True)
 @data_id_argument
 @click.argument("keys", metavar="KEY...", nargs=-1)
 @click.option("--from-namespace", default="", help="Rollbook namespace to take the values from.")
@@ -138,7 +138,7 @@ def _choose(comparison: Comparison, key: str, profile: str, names: list[str]) ->
     return found
 
 
-@api_command("set", cls=CommandWithValues)
+@api_command("set", writes=True, cls=CommandWithValues)
 @data_id_argument
 @click.argument("key")
 @click.argument("value")

@@ -84,7 +84,7 @@ async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: 
     return proposal.etag
 
 
-@api_command("propose")
+@api_command("propose", writes=True)
 @data_id_argument
 @click.argument("file", type=click.Path(), default=STANDARD_INPUT)
 @note_option
@@ -132,7 +132,7 @@ async def show_proposal(api: ApiClient, data_id: str, output: str) -> None:
     _warn_reviewer(proposal)
 
 
-@api_command("publish")
+@api_command("publish", writes=True)
 @data_id_argument
 @etag_option
 @note_option
@@ -150,7 +150,7 @@ async def publish_proposal(api: ApiClient, data_id: str, etag: str | None, note:
     await warn_of_kept_clients(api, data_id)
 
 
-@api_command("reject")
+@api_command("reject", writes=True)
 @data_id_argument
 @etag_option
 async def reject_proposal(api: ApiClient, data_id: str, etag: str | None) -> None:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
 
 
-@api_command("put")
+@api_command("put", writes=True)
 @data_id_argument
 @click.argument("file", type=click.Path(), default=STANDARD_INPUT)
 @click.option(

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
 
 
-@api_command("replace", cls=CommandWithValues)
+@api_command("replace", writes=True, cls=CommandWithValues)
 @click.argument("old")
 @click.argument("new")
 @click.argument("patterns", metavar="[DATAID]...", nargs=-1)

@@ -67,7 +67,7 @@ def _interrupt_on_termination() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-@api_command("rollout")
+@api_command("rollout", writes=True)
 @data_id_argument
 @click.argument("file", type=click.Path(), required=False)
 @click.option(

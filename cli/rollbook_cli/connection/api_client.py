@@ -92,6 +92,7 @@ class ApiClient(HttpClient):
         server_hostname: The name to verify the server's certificate against. Defaults to the host in
             ``address``.
         is_stored: Whether the token comes from a context that ``rollbook login`` saved.
+        has_chosen_namespace: Whether the namespace in ``scope`` comes from the user, not from the default.
         timeout: The time limit for each request, in seconds.
         scope: The ``namespace`` and ``group`` query parameters that are added to scoped requests.
     """
@@ -104,6 +105,7 @@ class ApiClient(HttpClient):
         *,
         server_hostname: str | None = None,
         is_stored: bool = False,
+        has_chosen_namespace: bool = True,
         timeout: float = LONG_POLL_SECONDS + 15,
         **scope: str,
     ) -> None:
@@ -115,6 +117,7 @@ class ApiClient(HttpClient):
         self._is_stored = is_stored
         self._timeout = timeout
         self.scope = scope
+        self.has_chosen_namespace = has_chosen_namespace
         self._is_dry_run = False
         self.is_sidecar = False
         """Whether a response has identified the server as a sidecar."""
@@ -217,7 +220,9 @@ class ApiClient(HttpClient):
 
     def for_registry(self, url: str) -> ApiClient:
         """Return a client for the registry of this sidecar, with the same scope."""
-        return ApiClient(url, self._http, is_stored=False, timeout=self._timeout, **self.scope)
+        return ApiClient(
+            url, self._http, is_stored=False, has_chosen_namespace=True, timeout=self._timeout, **self.scope
+        )
 
     async def _exchange(self, request: HttpRequest, *, allow_redirects: bool = True) -> HttpResponse:
         import aiohttp  # noqa: PLC0415  # aiohttp is slow to import

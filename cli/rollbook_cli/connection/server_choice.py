@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
@@ -116,12 +117,15 @@ def make_client_settings(
         make_tls_context = make_tls_context_factory(registry_ca or "", "--registry-ca")
     except Problem as problem:
         raise click.UsageError(problem.detail) from None
+    # In a sidecar's container, commands see what the application sees.
+    chosen = os.environ.get("ROLLBOOK_HOME_NAMESPACE") if namespace is None else namespace
     return {
         "tls": make_tls_context() if make_tls_context is not None else True,
         "address": at,
         "token": token,
         "is_stored": False,
-        "namespace": DEFAULT_NAMESPACE if namespace is None else namespace,
+        "namespace": DEFAULT_NAMESPACE if chosen is None else chosen,
+        "has_chosen_namespace": chosen is not None,
         "group": DEFAULT_GROUP if group is None else group,
     }
 

@@ -211,7 +211,7 @@ async def _explain_missing_pod(api: ApiClient, drift: PodDrift) -> str:
     if not pod.ports:
         return "no valid port could be determined from the pod's annotations and spec"
     key = format_instance_key(ip=pod.addresses[0], port=pod.ports[0], cluster=DEFAULT_CLUSTER, owner=pod.uid)
-    query = {"namespace": pod.place.get("namespace", DEFAULT_NAMESPACE), "group": pod.place["group"]}
+    query = {"namespace": pod.rollbook_namespace, "group": pod.place["group"]}
     path = f"{instance_url_path(service, key)}/explain"
     try:
         return (await api.fetch_json(path, ExplainedInstance, query=query, scoped=False)).explanation.because

@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
-from rollbook.model.identifiers import DEFAULT_GROUP
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_common.kubernetes import debug_pods, pod_service_and_ports
 from rollbook_common.kubernetes import pods as kubernetes
 from rollbook_common.kubernetes.extra_services import parse_extra_services
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.pod_namespace import choose_pod_namespace
 from rollbook_common.kubernetes.pods import has_finished, is_terminating
 from rollbook_common.program.tables import format_table
 
@@ -47,6 +49,7 @@ class PodSummary(msgspec.Struct, kw_only=True, frozen=True):
             field names of ``CatalogInstance``.
         ports: the expected ports, or an empty tuple if the port annotation is invalid.
         extra_services: the pod's valid additional services.
+        rollbook_namespace: the Rollbook namespace that the pod started with.
     """
 
     uid: str
@@ -58,6 +61,7 @@ class PodSummary(msgspec.Struct, kw_only=True, frozen=True):
     place: dict[str, str] = {}
     ports: tuple[int, ...] = ()
     extra_services: tuple[ExpectedService, ...] = ()
+    rollbook_namespace: str = DEFAULT_NAMESPACE
 
     @property
     def services(self) -> tuple[ExpectedService, ...]:
@@ -105,6 +109,9 @@ def summarize_pod(item: Mapping[str, Any]) -> PodSummary:
     annotations = metadata.get("annotations") or {}
     ips = kubernetes.pod_addresses(item.get("status") or {})
     place = _expected_service(annotations, metadata.get("labels") or {})
+    rollbook_namespace = choose_pod_namespace(item, NO_NAMESPACE_RULES)
+    if "namespace" in place:
+        place["namespace"] = rollbook_namespace  # An edit of the annotation does not move a running pod.
     ports = _expected_ports(item, annotations)
     return PodSummary(
         uid=metadata["uid"],
@@ -115,6 +122,7 @@ def summarize_pod(item: Mapping[str, Any]) -> PodSummary:
         state=_summarize_state(item, ips),
         addresses=ips,
         place=place,
+        rollbook_namespace=rollbook_namespace,
         ports=ports,
         extra_services=tuple(
             ExpectedService(

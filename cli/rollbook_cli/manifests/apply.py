@@ -11,6 +11,7 @@ from rollbook_cli.configs.content import warn_of_syntax_error
 from rollbook_cli.configs.diff import format_text_diff
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.namespace_titles import reject_titles
+from rollbook_cli.connection.write_target import check_record_targets
 from rollbook_cli.manifests.changes import Change, plan_changes, validate_changes, write_changes
 from rollbook_cli.manifests.file_loading import read_manifests
 from rollbook_cli.manifests.override_effects import check_override_effects
@@ -82,7 +83,8 @@ async def apply_manifests(
         raise click.UsageError("no manifests specified; pass a file or directory with -f PATH")
     if prune is not None:
         check_prune_options(prune, **api.scope)
-    wanted, places = read_manifests(files, **api.scope)
+    wanted, places, unplaced = read_manifests(files, **api.scope)
+    await check_record_targets(api, unplaced)
     declared = {record.name for record in wanted.values() if isinstance(record, Namespace)}
     await reject_titles(api, {getattr(record, "namespace", "") for record in wanted.values()} - declared)
     prune_set = PruneSet(api, prune, wanted) if prune is not None else None

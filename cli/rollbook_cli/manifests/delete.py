@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rollbook_cli.connection.write_target import check_record_targets
 from rollbook_cli.manifests.apply import files_option
 from rollbook_cli.manifests.changes import plan_changes, validate_changes, write_changes
 from rollbook_cli.manifests.file_loading import read_manifests
@@ -38,7 +39,8 @@ async def delete_manifests(
             "pass each manifest file or directory with -f PATH. To delete by name, use `rollbook deregister` "
             "or a command such as `rollbook config delete`."
         )
-    records, places = read_manifests(files, **api.scope)
+    records, places, unplaced = read_manifests(files, **api.scope)
+    await check_record_targets(api, unplaced)
     deletions = await plan_changes(api, {}, frozenset(records))
     await validate_changes(api, deletions, places, prints_plan=dry_run, verb="delete")
     if not dry_run:

@@ -37,10 +37,15 @@ _MAX_CONTENT_FILE_BYTES: Final = 4 * (MAX_CONFIG_BYTES + 1)
 
 
 class Manifests(NamedTuple):
-    """The records in a set of files and their positions as ``FILE:LINE``, both keyed by record ID."""
+    """The records in a set of files and their positions as ``FILE:LINE``, both keyed by record ID.
+
+    Attributes:
+        unplaced: The records that took the default namespace, because their manifests name none.
+    """
 
     records: dict[str, Record]
     places: dict[str, str]
+    unplaced: list[Record]
 
 
 class ManifestError(click.ClickException):
@@ -54,6 +59,7 @@ def read_manifests(paths: Sequence[str], *, namespace: str, group: str) -> Manif
     """Read manifests from files and directories, and warn about strategy names that may be misspelled."""
     records: dict[str, Record] = {}
     places: dict[str, str] = {}
+    unplaced: list[Record] = []
     for path, documents in _parse_files(_list_files(paths)).items():
         name = _describe_file(path)
         for document in documents:
@@ -69,6 +75,8 @@ def read_manifests(paths: Sequence[str], *, namespace: str, group: str) -> Manif
             if identity in records:
                 raise ManifestError(f"{place}: {identity} is already defined at {places[identity]}")
             records[identity], places[identity] = record, place
+            if hasattr(record, "namespace") and not document.value["spec"].get("namespace"):
+                unplaced.append(record)
             balancing = record.balancing if isinstance(record, ServicePolicy) else None
             if balancing is not None and (warning := describe_unknown_strategy(balancing.strategy)):
                 line = document.find_line("spec.balancing.strategy")
@@ -77,7 +85,7 @@ def read_manifests(paths: Sequence[str], *, namespace: str, group: str) -> Manif
         raise click.ClickException(
             f"no manifests found in {', '.join(paths)} (supported file extensions: {', '.join(SUFFIXES)})"
         )
-    return Manifests(records, places)
+    return Manifests(records, places, unplaced)
 
 
 def read_documents(path: Path) -> list[Document]:

@@ -198,7 +198,7 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
     return "\n\n".join(["\n".join(map(make_visible, lines)), *texts])
 
 
-@api_command("dismiss")
+@api_command("dismiss", writes=True)
 @click.argument("service", type=SERVICE_NAME)
 async def dismiss_outage(api: ApiClient, service: str) -> None:
     """Stop reporting a service as down.

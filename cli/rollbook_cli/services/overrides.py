@@ -70,7 +70,7 @@ all_services_option = click.option(
 instances_argument = click.argument("more", metavar="INSTANCE", type=INSTANCE_NAME, nargs=-1)
 
 
-@api_command("offline")
+@api_command("offline", writes=True)
 @click.argument("service", type=SERVICE_NAME)
 @instances_argument
 @all_services_option
@@ -118,7 +118,7 @@ async def disable_instance(
     await warn_of_temporary_records(api, "the override")
 
 
-@api_command("online")
+@api_command("online", writes=True)
 @click.argument("service", type=SERVICE_NAME)
 @instances_argument
 @all_services_option
@@ -206,7 +206,7 @@ async def print_overrides(api: ApiClient, service: str | None, output: str, *, a
     )
 
 
-@api_command("set")
+@api_command("set", writes=True)
 @click.argument("service", type=SERVICE_NAME)
 @instance_argument
 @click.option("--weight", type=float, help="Relative share of traffic that the instance receives.")
@@ -267,7 +267,7 @@ async def set_override(
         await warn_of_other_services(api, service, keys, offline=not enabled or weight == 0)
 
 
-@api_command("delete")
+@api_command("delete", writes=True)
 @click.argument("service", type=SERVICE_NAME)
 @instance_argument
 @click.option(

@@ -56,7 +56,7 @@ def parse_address(text: str) -> Address:
     return Address(ip, port, cluster)
 
 
-@api_command("register", needs_server=False)
+@api_command("register", writes=True, needs_server=False)
 @click.argument("service", type=SERVICE_NAME)
 @click.argument("address", nargs=-1, metavar="[ADDRESS... | -- COMMAND]")
 @click.option(
@@ -163,7 +163,7 @@ async def _run_command(api: ApiClient, entry: Entry, check: Check, command: tupl
     return await run_instance(api, entry, check, command)
 
 
-@api_command("deregister")
+@api_command("deregister", writes=True)
 @click.argument("service", type=SERVICE_NAME)
 @instance_argument
 @click.option(

@@ -89,7 +89,7 @@ def _format_settings(listed: SettingsListed) -> tuple[str, ...]:
     )
 
 
-@api_command("set")
+@api_command("set", writes=True)
 @click.argument("service", type=SERVICE_NAME)
 @click.option("--strategy", help="Load-balancing strategy that callers use, such as least-connections.")
 @click.option(
@@ -218,7 +218,7 @@ async def update_settings(
     return await retry_if_changed(f"service {service}", read_and_write)
 
 
-@api_command("delete")
+@api_command("delete", writes=True)
 @click.argument("service", type=SERVICE_NAME)
 async def delete_settings(api: ApiClient, service: str) -> None:
     """Delete a service's settings and restore the defaults."""

@@ -18,6 +18,7 @@ from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.conditional_writes import require_unchanged
+from rollbook_cli.connection.write_target import check_write_target
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.settings import update_settings
@@ -50,6 +51,8 @@ async def split_traffic(
     if clear and subsets:
         raise click.UsageError("--clear cannot be combined with a selector")
     split, path = _parse_split(subsets), service_url_path(service)
+    if split or clear:
+        await check_write_target(api, service)
 
     def set_split(present: ServiceSettings) -> ServiceSettings:
         changed, policy = replace_split(present, split), present.metadata.get(RESOURCE_METADATA_KEY)

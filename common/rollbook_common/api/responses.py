@@ -7,6 +7,8 @@ no type may forbid unknown fields.
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
 from rollbook.model import Instance
@@ -85,6 +87,18 @@ class NamespaceShown(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 class Namespaces(msgspec.Struct, kw_only=True):
     namespaces: list[NamespaceShown]
+
+
+class PodAccess(msgspec.Struct, kw_only=True):
+    """Which pods can register and read configurations in a Rollbook namespace, apart from their roles.
+
+    Attributes:
+        pods: With `allowed`, a rule names the namespace, or there are no rules. With `same_name`, only pods
+            in a Kubernetes namespace of the same name can use it. With `denied`, no pod can use it. With
+            `absent`, the registry does not serve a Kubernetes cluster.
+    """
+
+    pods: Literal["allowed", "same_name", "denied", "absent"]
 
 
 class UserShown(msgspec.Struct, kw_only=True):

@@ -11,7 +11,7 @@ a pod's default Rollbook namespace.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
 from rollbook import patterns
 from rollbook.errors import Problem, bad_value
@@ -41,6 +41,9 @@ class NamespaceRule(NamedTuple):
     namespace: str
     service: str
 
+    def __str__(self) -> str:
+        return f"{self.kubernetes_namespace}={self.namespace}/{self.service}"
+
     def applies_to(self, kubernetes_namespace: str) -> bool:
         return self.kubernetes_namespace in {patterns.WILDCARD, kubernetes_namespace}
 
@@ -53,6 +56,10 @@ class NamespaceRule(NamedTuple):
             and self.registry_namespace(kubernetes_namespace) in {patterns.WILDCARD, key.namespace}
             and patterns.matches_wildcards(self.service, key.name)
         )
+
+
+SHARED_DEFAULT: Final = NamespaceRule(patterns.WILDCARD, DEFAULT_NAMESPACE, patterns.WILDCARD)
+OWN_NAMESPACE: Final = NamespaceRule(patterns.WILDCARD, SAME_NAMESPACE, patterns.WILDCARD)
 
 
 class NamespaceRules(NamedTuple):
@@ -72,15 +79,23 @@ class NamespaceRules(NamedTuple):
 
     def default_registry_namespace(self, kubernetes_namespace: str) -> str:
         """Return the Rollbook namespace of the first matching rule, or ``public`` if no rule matches."""
-        first = next(
-            (
-                rule.registry_namespace(kubernetes_namespace)
-                for rule in self.rules
-                if rule.applies_to(kubernetes_namespace)
-            ),
-            "",
-        )
+        first = next(iter(self.list_namespaces(kubernetes_namespace)), "")
         return DEFAULT_NAMESPACE if first in {"", patterns.WILDCARD} else first
+
+    def list_namespaces(self, kubernetes_namespace: str) -> list[str]:
+        """Return the Rollbook namespaces of a Kubernetes namespace's rules, which can include ``*``."""
+        applying = (rule for rule in self.rules if rule.applies_to(kubernetes_namespace))
+        return [rule.registry_namespace(kubernetes_namespace) for rule in applying]
+
+    def find_pod_access(self, namespace: str) -> Literal["allowed", "same_name", "denied"]:
+        """Return whether a rule names a Rollbook namespace, or it is left to pods of the same namespace."""
+        # Without rules, pods use `public`, and can also read the namespace that is named after their own.
+        rules = self.rules or (SHARED_DEFAULT, OWN_NAMESPACE)
+        by_name = [rule for rule in rules if rule[:2] == OWN_NAMESPACE[:2]]
+        named = {rule.registry_namespace(rule.kubernetes_namespace) for rule in rules if rule not in by_name}
+        if named & {patterns.WILDCARD, namespace}:
+            return "allowed"
+        return "same_name" if by_name and KUBERNETES_NAMESPACE_REGEX.fullmatch(namespace) else "denied"
 
     def allows_registration(self, kubernetes_namespace: str, key: ServiceKey) -> bool:
         return not self.rules or any(rule.allows_service(kubernetes_namespace, key) for rule in self.rules)

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 from rollbook.errors import Problem
 from rollbook.model import Entry, check_entry, identifiers
 from rollbook.model.identifiers import ServiceKey
+from rollbook_common.kubernetes.pod_namespace import read_sidecar_environment
 from rollbook_common.kubernetes.pods import (
     NOT_LISTED_KEY,
 )
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.pod_entries import (
     cluster_from_zone,
-    read_sidecar_environment,
     sidecar_ports,
     sidecar_services,
     with_annotations,

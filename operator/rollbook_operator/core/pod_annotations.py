@@ -360,7 +360,7 @@ _FORMATS: Final = {
     SUBSCRIBE: _Format(
         "subscribe",
         _parse_subscriptions,
-        "a list of services such as orders,stock, each written as name, group@@name or namespace/group@@name",
+        "a list of services such as orders,shop/stock, each written as [namespace/][group@@]name",
     ),
     INJECT: _Format("inject", _parse_bool, '"true" or "false"'),
     DRAIN_TIMEOUT: _Format("drain_timeout", _parse_hook_duration, ACCEPTED_DURATION),

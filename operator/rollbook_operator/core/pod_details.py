@@ -16,6 +16,7 @@ from rollbook_common.api.failures import CANNOT_START, CRASHED, NOT_READY
 from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
+from rollbook_common.kubernetes.pod_owners import find_workload
 from rollbook_common.kubernetes.pod_report_format import ReportedState
 from rollbook_common.kubernetes.pods import (
     awaits_readiness_gate,
@@ -29,7 +30,7 @@ from rollbook_common.kubernetes.pods import (
 from rollbook_operator.core.application_containers import find_main_container
 from rollbook_operator.core.pod_annotations import parse_annotations
 from rollbook_operator.core.pod_report_builder import read_pod_state
-from rollbook_operator.core.pod_workloads import find_workload, hash_template, hash_text
+from rollbook_operator.core.pod_workloads import hash_template, hash_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

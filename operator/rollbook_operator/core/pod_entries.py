@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 from rollbook.errors import Problem
 from rollbook.model import Entry, check_entry, identifiers, limits
 from rollbook.model.identifiers import PORT_NAME_KEY, ServiceKey
-from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import (
     ExtraService,
     decode_extra_services,
     parse_extra_services,
 )
+from rollbook_common.kubernetes.pod_namespace import read_namespace_annotation, read_sidecar_environment
 from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
@@ -36,11 +36,12 @@ def with_annotations(pod: Mapping[str, Any], given: Mapping[str, str]) -> dict[s
     return {**pod, "metadata": {**pod["metadata"], "annotations": given}}
 
 
-def read_sidecar_environment(pod: Mapping[str, Any]) -> dict[str, str] | None:
-    for container in (pod.get("spec") or {}).get("initContainers") or []:
-        if container.get("name") == SIDECAR_CONTAINER:
-            return {item["name"]: item.get("value") or "" for item in container.get("env") or []}
-    return None
+def pin_namespace(pod: Mapping[str, Any], namespace: str) -> Mapping[str, Any]:
+    """Ignore an edit of the namespace annotation, which could move nothing but the pod's registration."""
+    # An invalid annotation stays, so that it is reported.
+    if read_namespace_annotation(pod, pod_annotations.NAMESPACE) in {"", namespace}:
+        return pod
+    return with_annotations(pod, {**pod["metadata"]["annotations"], pod_annotations.NAMESPACE: namespace})
 
 
 def sidecar_ports(pod: Mapping[str, Any]) -> frozenset[int]:

@@ -10,6 +10,7 @@ import msgspec
 
 from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
+from rollbook_common.kubernetes.pod_namespace import read_sidecar_environment
 from rollbook_common.kubernetes.pod_report_format import (
     CREATED_KEY,
     RELAY_DOWN,
@@ -34,7 +35,6 @@ from rollbook_operator.core.pod_annotations import (
     parse_annotations,
     parse_nacos_clients,
 )
-from rollbook_operator.core.pod_entries import read_sidecar_environment
 from rollbook_operator.core.spring_cache_detection import has_short_cache
 
 if TYPE_CHECKING:

@@ -9,16 +9,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from rollbook_common.api.timeline import ANNOTATION, LABEL
+from rollbook_common.kubernetes.pod_owners import BUILT_IN_KINDS, find_controller
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     _Object = Mapping[str, Any]
 
-_MAX_NAME_LENGTH: Final = 300
 _MAX_PARTS: Final = 60
-_BUILT_IN_KINDS: Final = frozenset({"deployment", "statefulset", "daemonset"})
-_REPLICA_SET_OWNERS: Final = {"pod-template-hash": "deployment", "rollouts-pod-template-hash": "rollout"}
 
 _PER_POD_FIELDS: Final = frozenset(
     {"containers", "initContainers", "ephemeralContainers", "nodeName", "hostname"}
@@ -46,30 +44,15 @@ class Manager(NamedTuple):
     helm_release: str = ""
 
 
-def find_workload(metadata: _Object) -> tuple[str, str]:
-    """Return the workload as kubectl names it, and the hash that identifies its revision."""
-    labels, owner = metadata.get("labels") or {}, _find_controller(metadata)
-    if not owner:
-        return f"pod/{metadata['name']}", ""
-    for label, kind in _REPLICA_SET_OWNERS.items():
-        if owner["kind"] == "ReplicaSet" and label in labels:
-            return f"{kind}/{owner['name'].removesuffix('-' + labels[label])}", labels[label]
-    kind, group = owner["kind"].lower(), owner.get("apiVersion", "apps").partition("/")[0]
-    if kind in _BUILT_IN_KINDS and group != "apps":
-        kind = f"{kind}.{group}"  # OpenKruise has its own StatefulSet and DaemonSet.
-    revision = labels.get("controller-revision-hash", "").rpartition("-")[2]
-    return f"{kind}/{owner['name']}"[:_MAX_NAME_LENGTH], revision
-
-
 def make_workload_path(namespace: str, workload: str) -> str:
     """Return the API path of a workload that kubectl can roll back, or an empty string for any other."""
     kind, _, name = workload.partition("/")
-    return f"/apis/apps/v1/namespaces/{namespace}/{kind}s/{name}" if kind in _BUILT_IN_KINDS else ""
+    return f"/apis/apps/v1/namespaces/{namespace}/{kind}s/{name}" if kind in BUILT_IN_KINDS else ""
 
 
 def find_manager(metadata: _Object) -> Manager:
     """Return the tool that deploys a workload, given the workload's metadata."""
-    if owner := _find_controller(metadata):
+    if owner := find_controller(metadata):
         return Manager(f"{owner['kind']} {owner['name']}")
     writers = [
         each
@@ -94,10 +77,6 @@ def find_manager(metadata: _Object) -> Manager:
         if name.startswith("argocd") or each.get("operation") == "Apply":
             return Manager(name)
     return Manager()
-
-
-def _find_controller(metadata: _Object) -> _Object:
-    return next((each for each in metadata.get("ownerReferences") or () if each.get("controller")), {})
 
 
 def hash_template(pod: _Object, containers: list[_Object], revision: str) -> str:

@@ -24,6 +24,7 @@ from rollbook.model import check_local_entry
 from rollbook.protocol import GonePod, PodHealth
 from rollbook_common.kubernetes.debug_pods import has_no_owner_or_labels
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.pod_namespace import choose_pod_namespace
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, has_lost_readiness
 from rollbook_common.program.pacing import Pacer
 from rollbook_operator import retry
@@ -32,7 +33,7 @@ from rollbook_operator.core.desired_state import PodState, diff_entries
 from rollbook_operator.core.excluded_pods import explain_incomplete_exclusion
 from rollbook_operator.core.pod_annotations import list_webhook_warnings
 from rollbook_operator.core.pod_details import MAX_START_TIME
-from rollbook_operator.core.pod_entries import sidecar_services
+from rollbook_operator.core.pod_entries import pin_namespace, sidecar_services
 from rollbook_operator.core.pod_report_builder import read_timestamp
 from rollbook_operator.kube_clients.event_recorder import (
     BAD_ANNOTATION,
@@ -421,8 +422,9 @@ class PodController:
         self._report_injection_problems(observed.pod, known, desired)
         self._report_incomplete_exclusion(observed.pod, known, desired)
         # A rollout needs the health of every pod that can read configurations, even if it has no instances.
-        namespace = self._namespace_rules.default_registry_namespace(metadata["namespace"])
-        health = changes.health[uid] = self._health.describe_pod(observed.pod, namespace)
+        namespace = choose_pod_namespace(observed.pod, self._namespace_rules)
+        health = self._health.describe_pod(pin_namespace(observed.pod, namespace), namespace)
+        changes.health[uid] = health
         known.starting_since = _read_starting_time(observed.pod, health)
         if not desired.uses_rollbook:
             changes.health[uid] = None
@@ -463,11 +465,12 @@ class PodController:
     def _compute_desired_state(
         self, pod: Mapping[str, Any], known: TrackedPod | None, zone: str, selection: Selection | None
     ) -> DesiredState:
+        namespace = choose_pod_namespace(pod, self._namespace_rules)
         desired = desired_state.compute_desired_state(
-            pod,
+            pin_namespace(pod, namespace),
             zone,
             self._cluster.cached_region(desired_state.node_name(pod)),
-            self._namespace_rules.default_registry_namespace(pod["metadata"]["namespace"]),
+            namespace,
             selection,
         )
         if desired.has_invalid_annotations and known is not None and known.entries:

@@ -9,6 +9,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.namespace_users import NamespaceUser, list_namespace_users
 from rollbook_operator.core.certificates import issue_certificate
 from rollbook_operator.setup.core.release import Cluster, Obstacle, Registry, read_other_values
 from rollbook_operator.setup.core.report import describe_obstacles, find_obstacles
@@ -99,8 +100,12 @@ class SetupJob:
         if running and (source := running.find_secret("encryption-keys")):
             keys = await self._read_secret(source["secretName"], source["items"][0]["key"])
         claims = (await self._kube.get(f"{self._core}/persistentvolumeclaims"))["items"]
+        users: set[NamespaceUser] = set()
+        if running and running.namespace_rules != plan.wanted.namespace_rules:
+            users = await list_namespace_users(self._kube, running.namespace_rules)
         deployments = f"/apis/apps/v1/namespaces/{plan.namespace}/deployments/{plan.name}"
         return Cluster(
+            namespace_users=users,
             running=running,
             etcd_members=etcd["spec"]["replicas"] if etcd else 0,
             has_etcd_notice=bool(await self._find(f"{self._core}/configmaps/{plan.name}-records-moved")),

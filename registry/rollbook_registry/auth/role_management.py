@@ -38,7 +38,7 @@ log = structlog.get_logger("rollbook.roles")
 class RoleService:
     def __init__(self, settings: AuthSettings, records: AuthRecords, record_service: RecordService) -> None:
         self._accepts_users = settings.accepts_users
-        self._has_service_accounts = settings.needs_identity and settings.auth != "users"
+        self._has_service_accounts = settings.has_service_accounts
         self._records = records
         self._record_service = record_service
 

@@ -251,11 +251,11 @@ def split_grouped_name(text: str) -> tuple[str | None, str]:
 
 
 def parse_service_name(text: str, field: str, default_namespace: str = DEFAULT_NAMESPACE) -> ServiceKey:
-    """Parse ``service``, ``group@@service`` or ``namespace/group@@service``."""
+    """Parse ``[namespace/][group@@]service``."""
     namespace, slash, rest = text.rpartition("/")
     group, name = split_grouped_name(rest)
-    if group == "" or (slash and not (group and namespace)):
-        raise bad_value(field, text, "a name of the form service, group@@service or namespace/group@@service")
+    if group == "" or (slash and not namespace):
+        raise bad_value(field, text, "a name of the form [namespace/][group@@]service")
     return ServiceKey(
         check_namespace(namespace or default_namespace, f"{field} (its namespace)"),
         check_group(group or DEFAULT_GROUP, f"{field} (its group)"),

@@ -38,6 +38,7 @@ from rollbook_sidecar.api.query_parameters import (
     parse_pick_query,
     parse_query_service,
 )
+from rollbook_sidecar.discovery.other_namespaces import split_namespace, suggest_paths
 from rollbook_sidecar.transport.http_responses import (
     JSON_HEADER,
     SidecarResponse,
@@ -122,10 +123,11 @@ class LookupApi:
     def _route_lookup(
         self, method: str, target: str, if_none_match: str, accept: str, body: bytes
     ) -> PendingResponse:
-        path, _, query = target.partition("?")
+        namespace, rest = split_namespace(target)
+        path, _, query = rest.partition("?")
         pairs = parse_qsl(query, keep_blank_values=True)
-        if all(name != "namespace" for name, _ in pairs):
-            pairs.append(("namespace", self._home_namespace))
+        if namespace or all(name != "namespace" for name, _ in pairs):
+            pairs.append(("namespace", namespace or self._home_namespace))
         response: PendingResponse
         match method, path.split("/")[1:]:
             case "GET" | "HEAD", ["services", name] if name:
@@ -185,7 +187,8 @@ class LookupApi:
     ) -> SidecarResponse:
         cached = await self._cache.wait_for_initial_list(query.service)
         if isinstance(query, PickQuery):
-            return self._respond_with_pick(cached, query, started)
+            response = self._respond_with_pick(cached, query, started)
+            return response if isinstance(response, SidecarResponse) else await response
         if query.revision is not None and query.revision == cached.current_snapshot.revision:
             return await self._long_poll_list(cached, query, if_none_match)
         return self._respond_with_list(cached.current_snapshot, query, if_none_match, started)
@@ -207,25 +210,32 @@ class LookupApi:
             self._metrics.list_seconds.observe(time.perf_counter() - started)
         return response
 
-    def _respond_with_pick(self, cached: CachedService, query: PickQuery, started: float) -> SidecarResponse:
+    def _respond_with_pick(self, cached: CachedService, query: PickQuery, started: float) -> PendingResponse:
         service, balancing, instance_filter, key, tried, expects_report = query
         snapshot = cached.current_snapshot
         chosen = cached.picker.pick_instance(snapshot, balancing, instance_filter, key=key, tried=tried)
         headers = self._make_age_headers(snapshot)
         if chosen is None:
-            problem = Problem(
-                "no_instance",
+            detail = (
                 f"{service} has no eligible instance"
                 + (" that matches the request" if instance_filter != NO_FILTER or tried else "")
                 + f" ({len(snapshot.instances)} registered); an eligible instance is healthy and enabled, "
-                "and has a nonzero weight and port",
+                "and has a nonzero weight and port"
             )
-            return respond_with_problem(problem, headers)
+            if snapshot.instances:
+                return respond_with_problem(Problem("no_instance", detail), headers)
+            return self._explain_empty_service(cached, detail, headers)
         if expects_report:
             cached.picker.pending_reports.expect_report(chosen.key)
         response = respond_with_json(chosen, headers)
         self._metrics.pick_seconds.observe(time.perf_counter() - started)
         return response
+
+    async def _explain_empty_service(
+        self, cached: CachedService, detail: str, headers: str
+    ) -> SidecarResponse:
+        hint = suggest_paths(cached.service, await self._cache.find_elsewhere(cached), is_proxy=False)
+        return respond_with_problem(Problem("no_instance", detail + hint), headers)
 
     def _accept_report(self, name: str, pairs: list[tuple[str, str]], body: bytes) -> SidecarResponse:
         service = parse_query_service(name, check_query_parameters(pairs, ("namespace", "group")))

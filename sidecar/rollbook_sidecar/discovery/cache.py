@@ -17,6 +17,7 @@ from msgspec import UNSET
 from rollbook import events
 from rollbook.errors import Problem, copy_problem
 from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS
+from rollbook_sidecar.discovery import other_namespaces
 from rollbook_sidecar.discovery.cache_file import SavedList
 from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 from rollbook_sidecar.discovery.picker import InstancePicker
@@ -51,6 +52,8 @@ class CachedService:
         self.error: Problem | None = None
         self.pinned = False
         self.waiter_count = 0
+        self.search: tuple[float, asyncio.Task[list[str]]] | None = None
+        """The latest search for this service in other namespaces, and when it began."""
         self._changed = asyncio.Event()
 
     @property
@@ -162,6 +165,18 @@ class ServiceCache:
             f"the instance list of {service} is not available yet: "
             + ("the registry has not responded" if self._client.connected else "no registry is reachable"),
         )
+
+    async def find_elsewhere(self, cached: CachedService) -> list[str]:
+        """Return the other namespaces in which a service exists, if it has no instances in its own."""
+        if cached.current_snapshot.instances or not self.connected:
+            return []
+        now = self._clock()
+        if cached.search is None or now - cached.search[0] > other_namespaces.SEARCH_INTERVAL:
+            cached.search = (
+                now,
+                asyncio.create_task(other_namespaces.find_namespaces(self._client, cached.service)),
+            )
+        return await asyncio.shield(cached.search[1])
 
     async def poll_snapshot(self, cached: CachedService, revision: str, timeout: float) -> ListSnapshot:
         with cached.prevent_eviction(), contextlib.suppress(TimeoutError):

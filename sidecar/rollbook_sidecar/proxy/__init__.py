@@ -12,6 +12,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
+from rollbook_sidecar.discovery.other_namespaces import split_namespace
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
@@ -35,7 +37,7 @@ class Proxy:
     @staticmethod
     def is_proxy_request(target: str) -> bool:
         # A client that is configured to use an HTTP proxy sends an absolute URL instead of a path.
-        return target.startswith(PROXY_PATH_PREFIX) or not target.startswith("/")
+        return split_namespace(target)[1].startswith(PROXY_PATH_PREFIX) or not target.startswith("/")
 
     def __call__(self, request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
         if self._handler is None:

@@ -24,6 +24,7 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import is_loopback_host
 from rollbook.net.registry_address import parse_session_url
 from rollbook_common.net.address_filter import AddressFilter
+from rollbook_sidecar.discovery.other_namespaces import suggest_paths
 from rollbook_sidecar.proxy import response_relay
 from rollbook_sidecar.proxy.connection_pool import UpstreamPool
 from rollbook_sidecar.proxy.load_balancing import UpstreamService
@@ -163,7 +164,9 @@ class ProxyHandler:
         tried: set[InstanceKey] = set()
         instance = upstream.choose_instance(proxied.instance_filter, proxied.key, tried)
         if instance is None:
-            raise Problem("no_instance", f"{proxied.service} has no eligible instance")
+            elsewhere = await self._cache.find_elsewhere(upstream.cached)
+            hint = suggest_paths(proxied.service, elsewhere, is_proxy=True)
+            raise Problem("no_instance", f"{proxied.service} has no eligible instance{hint}")
         while True:
             tried.add(instance.key)
             if proxied.deadline_at < math.inf and proxied.retryable and proxied.body.complete:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from tests.support.timeouts import TIMEOUT
 
-from scenes.release import CHART, RELEASE_NAMESPACE, installed
+from scenes.release import CHART, RELEASE_NAMESPACE, SHARED, installed
 from scenes.stage import wait_until
 
 if TYPE_CHECKING:
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 PASSWORD = "a-long-password"
 SECRET = "nacos-admin"
 VALUES = (
+    SHARED,
     *("--set", f"registry.nacos.adminPassword.existingSecret={SECRET}"),
     *("--set", f"registry.extraArgs[0]=--administrator-accounts={RELEASE_NAMESPACE}/default"),
 )

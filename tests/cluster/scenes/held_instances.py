@@ -14,25 +14,32 @@ SERVICE = "held"
 
 
 class HeldInstances(NamedTuple):
+    namespace: str
     stable_ip: str
     callers: tuple[str, ...]
 
 
-def hold_instances(stage):
-    """Deploy three pods, leave only one of them in service, and start calling the service."""
-    kubectl = stage.kubectl
+def hold_instances(stage, namespace):
+    """Deploy three pods, leave only one of them in service, and start calling the service.
+
+    `namespace` is the Rollbook namespace that the release's rules assign to the stage.
+    """
+
+    def run_in_namespace(*arguments):
+        run_cli(stage.kubectl, *arguments, "-n", namespace)
+
     stage.wait_for_webhook()
     stage.orders(SERVICE, replicas=2, script="shop.py")
     canary = {"rollbook.io/service": SERVICE, "metadata.rollbook.io/version": "v2"}
     stage.orders("canary", replicas=1, script="shop.py", annotations=canary)
     for name in (SERVICE, "canary"):
         stage.wait_for_rollout(name)
-    run_cli(kubectl, "wait", SERVICE, "--healthy", "3")
+    run_in_namespace("wait", SERVICE, "--healthy", "3")
     stable, offline = stage.pods(SERVICE)
-    run_cli(kubectl, "offline", SERVICE, offline["metadata"]["name"])
-    run_cli(kubectl, "split", SERVICE, "version=v2", "0%")
-    run_cli(kubectl, "register", "held-database", "127.0.0.1:5432")
-    return HeldInstances(stable["status"]["podIP"], start_traffic(stage, service=SERVICE))
+    run_in_namespace("offline", SERVICE, offline["metadata"]["name"])
+    run_in_namespace("split", SERVICE, "version=v2", "0%")
+    run_in_namespace("register", "held-database", "127.0.0.1:5432")
+    return HeldInstances(namespace, stable["status"]["podIP"], start_traffic(stage, service=SERVICE))
 
 
 def read_held_records(stage):
@@ -48,7 +55,7 @@ def assert_only_stable_pod_was_called(stage, held):
     """Wait until the callers no longer rely on their caches, and check every call since the start."""
 
     def is_settled():
-        status, body = registry.request("GET", f"/services/{SERVICE}")
+        status, body = registry.request("GET", f"/services/{SERVICE}?namespace={held.namespace}")
         return status == 200 and json.loads(body)["settled"]
 
     registry = InstalledRegistry(stage.kubectl)

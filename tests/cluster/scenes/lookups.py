@@ -18,12 +18,15 @@ class Lookups:
     Args:
         registry: an `InstalledRegistry`, which provides the address and a token.
         service: the service to look up.
+        namespace: the service's Rollbook namespace.
         pause: seconds between two lookups.
     """
 
-    def __init__(self, registry: InstalledRegistry, service: str, *, pause: float = 0.02) -> None:
+    def __init__(
+        self, registry: InstalledRegistry, service: str, namespace: str = "public", *, pause: float = 0.02
+    ) -> None:
         self._registry = registry
-        self._service = service
+        self._path = f"/services/{service}?namespace={namespace}"
         self._pause = pause
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"lookups of {service}")
@@ -60,7 +63,7 @@ class Lookups:
         connection = http.client.HTTPConnection(self._registry.address, timeout=5)
         try:
             headers = {"Authorization": f"Bearer {self._registry.token}"}
-            connection.request("GET", f"/services/{self._service}", headers=headers)
+            connection.request("GET", self._path, headers=headers)
             answer = connection.getresponse()
             body = json.loads(answer.read())
             if answer.status != http.HTTPStatus.OK:

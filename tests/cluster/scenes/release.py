@@ -27,6 +27,9 @@ PREVIOUS_RELEASE = run(_FIND_LATEST_TAG, cwd=ROOT, check=False).stdout.strip() o
 OPEN = "--set=registry.nacos.auth=false,registry.serviceRoles=false"
 """The Helm option that lets clients without credentials look up and register instances."""
 
+SHARED = "--set-json=kubernetesNamespaces=[]"
+"""The Helm option that puts all pods in `public`, where clients outside the cluster look by default."""
+
 WITHOUT_VOLUME = "--set=registry.persistence.enabled=false"
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 
+import yaml
+
 from clusters.api import ClusterError
 from clusters.recipe import BASE_IMAGE
 from clusters.session import build_project_images
@@ -57,6 +59,12 @@ def save_advised_values(rejection, directory):
     (values,) = re.findall(r"^  (\{.*\})$", read_advice(rejection), re.MULTILINE)
     (directory / "advised.yaml").write_text(values)
     return f"--values={directory / 'advised.yaml'}"
+
+
+def read_advised_rules(advice):
+    """Return the Helm option that sets the namespace rules which the setup Job or `doctor` has printed."""
+    (rules,) = re.findall(r"(?:The rules|Set kubernetesNamespaces to) (\[.*?\])", " ".join(advice.split()))
+    return f"--set-json=kubernetesNamespaces={json.dumps(yaml.safe_load(rules))}"
 
 
 def store_data(registry):

@@ -298,6 +298,7 @@ http(
         "GET /nacos/v3/admin/cs/{listener,history/configs}",
         "GET /nacos/{v2,v3/admin}/ns/client{,/list,/publish/list,/subscribe/list}",
         "GET /nacos/{v2,v3/admin}/ns/client/service/{publisher,subscriber}/list",
+        "GET /namespaces/{namespace}/pod-access",
         "GET /nacos/prometheus",
         "GET /nacos/prometheus/namespaceId/{namespaceId}",
         "GET /nacos/prometheus/namespaceId/{namespaceId}/service/{service}",

@@ -22,10 +22,10 @@ from rollbook_cli.diagnose.pod_comparison import (
     summarize_pod,
 )
 from rollbook_common.kubernetes.extra_services import MAX_EXTRA_SERVICES, MAX_VALUE_BYTES
+from rollbook_common.kubernetes.pod_namespace import read_sidecar_environment
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, REGISTERED_CONDITION
 from rollbook_common.settings.declarations import check_environment_variables, list_settings
 from rollbook_operator.core.desired_state import compute_desired_state
-from rollbook_operator.core.pod_entries import read_sidecar_environment
 from rollbook_operator.core.service_registrations import ServiceRegistrations
 from rollbook_operator.webhook.core.injection import InjectedSidecarSettings, inject_sidecar
 from rollbook_sidecar.app import Sidecar

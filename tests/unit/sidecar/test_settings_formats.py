@@ -123,6 +123,9 @@ def test_invalid_templates_are_rejected_with_the_placeholders(text):
     [
         ("orders", ServiceKey("home", "DEFAULT_GROUP", "orders")),
         ("blue@@orders", ServiceKey("home", "blue", "orders")),
+        ("prod/orders", ServiceKey("prod", "DEFAULT_GROUP", "orders")),
+        ("orders.prod", ServiceKey("home", "DEFAULT_GROUP", "orders.prod")),
+        ("prod/com.example.Orders", ServiceKey("prod", "DEFAULT_GROUP", "com.example.Orders")),
         ("prod/blue@@orders", ServiceKey("prod", "blue", "orders")),
     ],
 )
@@ -130,7 +133,9 @@ def test_valid_service_names(text, expected):
     assert settings_formats.parse_service(text, "--subscribe", "home") == expected
 
 
-@pytest.mark.parametrize("text", ["", "prod/orders", "@@orders", "/blue@@orders", "a b", "blue@@", "a@@b@@c"])
+@pytest.mark.parametrize(
+    "text", ["", "/orders", "prod/", "a/b/c", "@@orders", "/blue@@orders", "a b", "blue@@", "a@@b@@c"]
+)
 def test_invalid_service_names_are_rejected(text):
     with pytest.raises(Problem) as refused:
         settings_formats.parse_service(text, "--subscribe", "home")

@@ -81,7 +81,7 @@ spec:
                       message: "invalid spec.service: must be 1 to 512 characters without whitespace, '/', or '@@', and must not be '.' or '..'"
                 namespace:
                   type: string
-                  description: Rollbook namespace of the service. Defaults to public, unless the kubernetesNamespaces chart value maps this resource's Kubernetes namespace to a different Rollbook namespace.
+                  description: Rollbook namespace of the service. Defaults to this resource's Kubernetes namespace, unless the kubernetesNamespaces chart value maps it to a different one.
                   maxLength: 128
                   x-kubernetes-validations:
                     - rule: "self.matches('^[0-9A-Za-z_-]+$')"

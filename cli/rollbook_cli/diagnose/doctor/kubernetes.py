@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import binascii
 import datetime as dt
+import json
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,6 +22,17 @@ from rollbook_cli.diagnose.doctor.findings import CERTIFICATE_WARNING_DAYS
 from rollbook_cli.diagnose.doctor.trust import check_trust
 from rollbook_common.api.bridge_report import BridgeReport
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER, find_missing_configs
+from rollbook_common.kubernetes.namespace_registration_rules import (
+    NO_NAMESPACE_RULES,
+    OWN_NAMESPACE,
+    NamespaceRules,
+)
+from rollbook_common.kubernetes.namespace_users import (
+    find_displaced,
+    has_anonymous_writers,
+    keep_in_place,
+    list_namespace_users,
+)
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
@@ -102,6 +114,8 @@ async def _check_component(kube: KubeApi, workload: dict[str, Any]) -> list[Clus
     component = workload["metadata"]["labels"].get("app.kubernetes.io/component")
     if component == "operator":
         return [await _check_operator_permissions(kube, workload), *await check_trust(kube, workload)]
+    if component == "registry":
+        return await _check_namespace_rules(kube, workload)
     if component != "bridge":
         return []
     path = f"/api/v1/namespaces/{workload['metadata']['namespace']}/pods"
@@ -111,6 +125,28 @@ async def _check_component(kube: KubeApi, workload: dict[str, Any]) -> list[Clus
         for pod in await _list_items(kube, path, selector)
         if pod["status"].get("phase") == "Running" and "deletionTimestamp" not in pod["metadata"]
         for finding in await _check_bridge_pod(kube, pod)
+    ]
+
+
+async def _check_namespace_rules(kube: KubeApi, registry: dict[str, Any]) -> list[ClusterFinding]:
+    """Recommend the first namespace rules, in a form that the chart's setup Job accepts."""
+    arguments = registry["spec"]["template"]["spec"]["containers"][0].get("args", ())
+    if any(argument.startswith("--kubernetes-namespaces=") for argument in arguments):
+        return []
+    wanted = NamespaceRules((OWN_NAMESPACE,))
+    displaced = find_displaced(
+        await list_namespace_users(kube, NO_NAMESPACE_RULES), NO_NAMESPACE_RULES, wanted
+    )
+    rules = keep_in_place(
+        displaced, NO_NAMESPACE_RULES, wanted, keeps_public_open=has_anonymous_writers(arguments)
+    )
+    return [
+        (
+            "open",
+            "namespace rules",
+            "there are no rules, so every new Kubernetes namespace shares public with all others",
+            f"Set kubernetesNamespaces to {json.dumps(rules)}, which moves no running workload.",
+        )
     ]
 
 

@@ -5,6 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from rollbook_common.api.encryption import NO_KEY, clean_key_line
+from rollbook_common.kubernetes.namespace_users import (
+    find_displaced,
+    has_anonymous_writers,
+    keep_in_place,
+    name_users,
+)
 from rollbook_operator.setup.core.release import Obstacle
 
 if TYPE_CHECKING:
@@ -25,7 +31,6 @@ _EFFECTS_OF_DISABLING: Final = {
     "configs.anonymousAccess": "anonymous clients would lose their access to configurations",
     "configs.rejectBroken": "broken configurations would be accepted",
     "tls.required": "plaintext connections would be accepted",
-    "kubernetesNamespaces": "pods would move to the Rollbook namespace public, and could join any service",
     "registry.nacos.contextPath": "Nacos clients that use this path would get errors",
     "registry.oidc.issuer": "single sign-on would stop. It needs the other registry.oidc values too",
     "registry.service.type": "clients outside the cluster would be unable to connect",
@@ -42,7 +47,7 @@ def check_access(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
         yield from _check_unset_values(plan, cluster, running)
         yield from _check_certificate(plan, running)
         yield from _check_encryption(plan, cluster, running)
-        yield from _check_first_rules(plan, running)
+        yield from _check_namespace_rules(plan, cluster, running)
 
 
 def _read_guarded_values(registry: Registry, *, has_network_policy: bool) -> dict[str, object]:
@@ -59,7 +64,6 @@ def _read_guarded_values(registry: Registry, *, has_network_policy: bool) -> dic
         "configs.anonymousAccess": registry.flags.get("anonymous-configs", "none").removeprefix("none"),
         "configs.rejectBroken": registry.is_on("reject-broken-configs"),
         "tls.required": registry.is_on("tls-required"),
-        "kubernetesNamespaces": registry.split_flag("kubernetes-namespaces"),
         "registry.nacos.contextPath": registry.flags.get("nacos-context-path", ""),
         "registry.oidc.issuer": registry.flags.get("oidc-issuer", ""),
         "bridge.enabled": "bridge-account" in registry.flags,
@@ -136,14 +140,29 @@ def _check_encryption(plan: Plan, cluster: Cluster, running: Registry) -> Iterat
         )
 
 
-def _check_first_rules(plan: Plan, running: Registry) -> Iterator[Obstacle]:
-    rules = plan.wanted.split_flag("kubernetes-namespaces")
-    are_first = rules and not running.split_flag("kubernetes-namespaces")
-    if plan.has_webhook and are_first and not {"*=public/*", "*=*/*"}.intersection(rules):
+def _check_namespace_rules(plan: Plan, cluster: Cluster, running: Registry) -> Iterator[Obstacle]:
+    current, wanted = running.namespace_rules, plan.wanted.namespace_rules
+    if current == wanted:
+        return
+    is_open = has_anonymous_writers(running.arguments)
+    if displaced := find_displaced(cluster.namespace_users, current, wanted):
+        rules = keep_in_place(displaced, current, wanted, keeps_public_open=is_open)
         yield Obstacle(
-            "This upgrade adds the first kubernetesNamespaces rules. Running sidecars still register their "
-            "pods in the Rollbook namespace public, which the new rules could deny, so those pods would be "
-            "deregistered. First upgrade with '*=public/*' as the last rule. Then recreate the pods (kubectl "
-            "rollout restart) and remove that rule.",
-            {"kubernetesNamespaces": []},
+            "The new kubernetesNamespaces rules would take these objects out of their Rollbook namespaces, "
+            f"while their callers and records stay behind: {name_users(displaced)}. The rules {rules} leave "
+            "them where they are. Applications that choose their own Nacos namespace need a rule for it too. "
+            "To move an environment, see docs/guides/access-control.md.",
+            {"kubernetesNamespaces": rules},
+        )
+    if "kubernetesNamespaces" in plan.explicit:
+        return
+    # These obstacles come last, so that their values take precedence.
+    keep = {"kubernetesNamespaces": running.split_flag("kubernetes-namespaces")}
+    if current.rules:
+        yield Obstacle("kubernetesNamespaces is not set, so your rules would be replaced.", keep)
+    elif is_open:
+        yield Obstacle(
+            "kubernetesNamespaces is not set, so its default would reserve Rollbook namespaces for pods. "
+            "Anonymous clients and the bridge could no longer register instances in them.",
+            keep,
         )

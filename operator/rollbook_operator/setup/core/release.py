@@ -7,8 +7,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
+
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
+
+    from rollbook_common.kubernetes.namespace_users import NamespaceUser
 
 
 class Registry:
@@ -24,9 +28,10 @@ class Registry:
         # Admission webhooks add containers only to pods, so the registry is always the first.
         container = self._pod["containers"][0]
         self.env = _read_env(container)
+        self.arguments: list[str] = container["args"]
         self.flags = {
             name.removeprefix("--"): value
-            for name, _, value in (arg.partition("=") for arg in container["args"])
+            for name, _, value in (arg.partition("=") for arg in self.arguments)
         }
 
     def is_on(self, flag: str) -> bool:
@@ -34,6 +39,10 @@ class Registry:
 
     def split_flag(self, flag: str) -> list[str]:
         return list(filter(None, self.flags.get(flag, "").split(",")))
+
+    @property
+    def namespace_rules(self) -> NamespaceRules:
+        return NamespaceRules.parse_rules(self.split_flag("kubernetes-namespaces"), "kubernetesNamespaces")
 
     def find_secret(self, volume_name: str) -> dict[str, Any]:
         """Return the source of a Secret volume, or an empty mapping if the pod has no such volume."""
@@ -136,7 +145,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     stateful_set: dict[str, Any]
     explicit: frozenset[str]
     etcd_members: int
-    has_webhook: bool
     classless_claims: dict[str, str]
     import_secret: str
     tls_secret: str
@@ -166,6 +174,7 @@ class Cluster:
         has_export: Whether `store.importSecret` names a Secret that contains records.
         encryption_keys: The keys file of the running registry, if any.
         can_bind_classless_claims: Whether a claim that names no StorageClass would get a volume.
+        namespace_users: The objects that use Rollbook. They are listed only if the namespace rules change.
     """
 
     running: Registry | None = None
@@ -178,6 +187,7 @@ class Cluster:
     encryption_keys: bytes = b""
     bound_claims: frozenset[str] = frozenset()
     can_bind_classless_claims: bool = True
+    namespace_users: Collection[NamespaceUser] = ()
 
 
 class Obstacle(NamedTuple):

@@ -18,6 +18,7 @@ from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import encode_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
+from rollbook_common.kubernetes.pod_namespace import STARTED_IN, choose_pod_namespace
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, BUNDLE_KEY, MAX_BUNDLE_CHARS
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.env_patch import append_items
@@ -96,6 +97,7 @@ _SIDECAR_DEFAULTS: Final = {
     "LINGER": _format_duration(MAX_LINGER),
     "GRACE_PERIOD": _format_duration(DEFAULT_GRACE_PERIOD),
     "HOME_NAMESPACE": DEFAULT_NAMESPACE,
+    "NAMESPACE": DEFAULT_NAMESPACE,
     "GROUP": DEFAULT_GROUP,
     "WEIGHT": "1.0",
     "INSTANCE_ID": pod_annotations.DEFAULT_INSTANCE_ID,
@@ -213,8 +215,10 @@ def _inject_if_requested(
     metadata, spec = pod.get("metadata") or {}, pod.get("spec") or {}
     if not pod_annotations.has_rollbook_annotations(metadata.get("annotations") or {}):
         return Injection(patch=[], warnings=[], reason="not_asked_for")
-    default_namespace = settings.namespace_rules.default_registry_namespace(kubernetes_namespace)
-    config = pod_annotations.parse_annotations(pod, default_namespace)
+    # A copy of another pod must not inherit the namespace that was recorded for the original.
+    own = {name: value for name, value in metadata["annotations"].items() if name != STARTED_IN}
+    new_pod = {"metadata": {"namespace": kubernetes_namespace, "annotations": own}}
+    config = pod_annotations.parse_annotations(pod, choose_pod_namespace(new_pod, settings.namespace_rules))
     problems = config if isinstance(config, list) else find_combined_problems(config)
     if problems or isinstance(config, list):
         # Let the pod start without a sidecar. The operator reports the problems in Events.
@@ -237,9 +241,7 @@ def _inject_if_requested(
             if value
         ]
         return Injection(
-            patch=_create_label_patch(metadata, config) + create_gate_patch(spec, config) + spring_patch
-            if config.may_have_instances
-            else [],
+            patch=_mark_pod_without_sidecar(pod, config) + spring_patch if config.may_have_instances else [],
             warnings=skipped + ignored,
             notes=tuple(ignored) if config.may_have_instances else (),
             reason="labelled" if config.may_have_instances else "not_asked_for",
@@ -264,10 +266,18 @@ def _inject_if_requested(
     text = f"sidecar not injected: {obstacle.text}"
     if config.register:
         text += "; the operator will register the pod instead"
-    patch = _create_label_patch(metadata, config) + create_gate_patch(spec, config) + spring_patch
+    patch = _mark_pod_without_sidecar(pod, config) + spring_patch
     if config.inject or config.xds or config.configs or config.nacos_clients or not obstacle.expected:
         patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
     return Injection(patch=patch, warnings=[*skipped, f"rollbook: {text}"], reason=obstacle.reason)
+
+
+def _mark_pod_without_sidecar(pod: Mapping[str, Any], config: PodConfig) -> list[PatchOperation]:
+    metadata = pod["metadata"]
+    patch = _create_label_patch(metadata, config) + create_gate_patch(pod.get("spec") or {}, config)
+    if metadata["annotations"].get(STARTED_IN) != config.namespace:
+        patch += _create_annotation_patch(metadata, STARTED_IN, config.namespace)
+    return patch
 
 
 def _merge_new_lists(patch: list[PatchOperation]) -> list[PatchOperation]:
@@ -314,7 +324,6 @@ def make_sidecar_container(
     settings: InjectedSidecarSettings,
     drain_secret: str,
     times: TerminationTimes,
-    default_namespace: str,
 ) -> dict[str, Any]:
     probe = {"httpGet": {"path": "/startup", "port": HOOKS_PORT}, "periodSeconds": 1, "failureThreshold": 60}
     if config.configs:
@@ -324,7 +333,7 @@ def make_sidecar_container(
         "image": settings.image,
         "imagePullPolicy": settings.pull_policy,
         "restartPolicy": "Always",
-        "env": make_sidecar_environment(config, settings, drain_secret, times, default_namespace),
+        "env": make_sidecar_environment(config, settings, drain_secret, times),
         "startupProbe": probe,
         "lifecycle": {"preStop": make_drain_hook("/drain/self", drain_secret)},
     }
@@ -335,7 +344,6 @@ def make_sidecar_environment(
     settings: InjectedSidecarSettings,
     drain_secret: str,
     times: TerminationTimes,
-    default_namespace: str,
 ) -> list[dict[str, Any]]:
     timings = {
         HEARTBEAT_INTERVAL_KEY: config.heartbeat_interval,
@@ -354,7 +362,7 @@ def make_sidecar_environment(
         "LINGER": _format_duration(times.linger),
         "GRACE_PERIOD": _format_duration(times.grace),
         "SUBSCRIBE": ",".join(config.subscribe),
-        "HOME_NAMESPACE": default_namespace,
+        "HOME_NAMESPACE": config.namespace,
         "CLUSTER": config.cluster,
         "NACOS_CLIENT": "true" if config.nacos_clients else "",
         "CONFIGS_TAG": config.configs_tag,
@@ -391,10 +399,10 @@ def make_sidecar_environment(
         env.append(_variable_from_field("POD_NAME", "metadata.name"))
         if "{node" in config.instance_id:
             env.append(_variable_from_field("NODE_NAME", "spec.nodeName"))
-    if config.namespace == default_namespace == DEFAULT_NAMESPACE:
-        # If this variable is missing, the operator assumes the pod's default namespace.
-        texts.pop("NAMESPACE", None)
     texts = {name: text for name, text in texts.items() if text and text != _SIDECAR_DEFAULTS.get(name)}
+    if "SERVICE" not in texts:
+        # Nothing else records this pod's namespace, so an edit of its annotation would otherwise move it.
+        texts["HOME_NAMESPACE"] = config.namespace
     # Escape "$" as "$$", because Kubernetes expands $(NAME) in environment variable values.
     env += [{"name": f"ROLLBOOK_{name}", "value": text.replace("$", "$$")} for name, text in texts.items()]
     return env
@@ -409,7 +417,6 @@ def _create_sidecar_patch(
     kubernetes_namespace: str,
     policies: ResourcePolicies,
 ) -> tuple[list[PatchOperation], list[str]]:
-    default_namespace = settings.namespace_rules.default_registry_namespace(kubernetes_namespace)
     if needs_default_gate(metadata, spec, config):
         config = dataclasses.replace(config, readiness_gate=True)
     grace = spec.get("terminationGracePeriodSeconds")
@@ -457,7 +464,6 @@ def _create_sidecar_patch(
             settings,
             drain_secret,
             times,
-            default_namespace,
             policies,
             variables,
             waits_for_registry=waits,
@@ -481,7 +487,6 @@ def _create_container_patch(
     settings: InjectedSidecarSettings,
     drain_secret: str,
     times: TerminationTimes,
-    default_namespace: str,
     policies: ResourcePolicies,
     extra_variables: list[dict[str, str]],
     *,
@@ -490,7 +495,7 @@ def _create_container_patch(
     """Build the operations that add the sidecar container, its volumes, and its image pull secrets."""
     spec = order.spec
     patch: list[PatchOperation] = []
-    made = make_sidecar_container(config, settings, drain_secret, times, default_namespace)
+    made = make_sidecar_container(config, settings, drain_secret, times)
     made["securityContext"] = make_security_context(metadata, spec, order.before)
     # A pod with configuration files has its own exec probe, which already waits for the registry.
     if (order.before or waits_for_registry) and not config.configs:

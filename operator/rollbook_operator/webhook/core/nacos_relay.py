@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_PORT
 from rollbook_operator.core.env_patch import append_variables
 from rollbook_operator.core.pod_annotations import NACOS_CLIENT, NAMESPACE
@@ -72,6 +73,9 @@ def plan_relay(
     # aliases, unless an annotation specifies a namespace.
     keeps_namespaces = redirection.names and NAMESPACE not in metadata["annotations"]
     namespace = None if keeps_namespaces else config.namespace
+    if namespace and namespace != DEFAULT_NAMESPACE:
+        # This covers the clients that read no variable, such as Sentinel and the Go and Python SDKs.
+        plan.sidecar_variables.append({"name": "ROLLBOOK_NACOS_NAMESPACE", "value": namespace})
     for index, container in enumerate(spec.get("containers") or []):
         if tls := _TLS_OPTION.search(describe_settings({"containers": [container]})):
             plan.warnings.append(

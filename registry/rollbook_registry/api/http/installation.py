@@ -207,8 +207,9 @@ class InstallationApi:
                 # With --auth users, pods have no access of their own.
                 is_open=settings.auth != "users" and (not settings.needs_identity or shares_services),
                 risk="pods of every Kubernetes namespace share services and configurations",
-                remedy='With authentication on, set kubernetesNamespaces to ["*=./*"] '
-                "(--kubernetes-namespaces), without rules such as *=public/*.",
+                remedy="With authentication on, give each Kubernetes namespace its own Rollbook namespace "
+                "(--kubernetes-namespaces). `rollbook doctor --cluster` prints the kubernetesNamespaces "
+                "rules that do so without moving a running workload.",
             ),
             SecurityCheck(
                 name="durable storage",

@@ -15,7 +15,7 @@ import structlog
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.identifiers import check_client_ip, unmap_ipv4
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_client_ip, check_namespace, unmap_ipv4
 from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.kubernetes.interrupted_starts import PERIODS_FIELD
 from rollbook_common.net import nacos_relay as relay
@@ -122,11 +122,12 @@ class RelayServer:
         if uid and self._serves_configs and PERIODS_FIELD in fields:
             self._pods.record_interruptions(uid, fields[PERIODS_FIELD])
         runs_spring = fields.get("spring") == "true"
+        namespace = check_namespace(fields.get("namespace", DEFAULT_NAMESPACE), f"{CLIENT_HEADER} namespace")
         if not identity.application_pod:
             self._registry.catalog.overloads.has_anonymous_relays = True
             reported = self._pods.index.find_pod(uid)
             name = reported.full_name if reported else ""
-            return RelayedPod(uid, name, ip, None, self._pods, started_at, runs_spring)
+            return RelayedPod(uid, name, ip, None, self._pods, started_at, runs_spring, namespace=namespace)
         lasting = identity._replace(expires=0.0, runs_dubbo=fields.get("dubbo") == "true")
         # The source address is not the pod's if there is a proxy or NAT in between. Ask the API server in
         # that case, so that the pod can register even while the operator is down.
@@ -136,7 +137,9 @@ class RelayServer:
             known = await lookup.find_addresses(identity)
         if claimed in known:
             ip = claimed
-        return RelayedPod(uid, identity.name, ip, lasting, self._pods, started_at, runs_spring, known)
+        return RelayedPod(
+            uid, identity.name, ip, lasting, self._pods, started_at, runs_spring, known, namespace
+        )
 
     def _close_fenced_pods(self, event: PodsEnded) -> None:
         if fenced := {pod.uid for pod in event.pods if pod.fenced}:

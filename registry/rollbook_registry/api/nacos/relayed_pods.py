@@ -6,7 +6,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import is_loopback_host
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, is_loopback_host
 from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem, InterruptedStart
 from rollbook_common.kubernetes.interrupted_starts import MAX_PERIODS_LENGTH, find_interrupted_start
 from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
@@ -40,6 +40,8 @@ class RelayedPod(NamedTuple):
             authenticate with a pod token, in which case the application must log in itself.
         runs_spring: Whether the pod's ``rollbook.io/nacos-client`` annotation includes ``spring``.
         known_addresses: The pod's addresses according to the API server, if the registry had to look them up.
+        namespace: The namespace that the default Nacos namespace stands for on this connection. The sidecar
+            chooses it, which grants nothing, because permissions are checked afterward.
     """
 
     uid: str
@@ -50,6 +52,7 @@ class RelayedPod(NamedTuple):
     started_at: float = 0.0
     runs_spring: bool = False
     known_addresses: tuple[str, ...] = ()
+    namespace: str = DEFAULT_NAMESPACE
 
     @property
     def is_restricted(self) -> bool:
@@ -64,6 +67,11 @@ class RelayedPod(NamedTuple):
             return list(self.known_addresses)
         # A loopback source belongs to a mesh proxy, so it does not reveal the pod's address.
         return [] if self.is_restricted and is_loopback_host(self.ip) else [self.ip]
+
+    def resolve_namespace(self, requested: str) -> str:
+        """Return the pod's namespace if a request names the default one, which clients spell in two ways."""
+        is_default = requested.strip() in {"", DEFAULT_NAMESPACE}
+        return self.namespace if is_default and self.namespace != DEFAULT_NAMESPACE else requested
 
     def is_spring_client(self, user_agent: str) -> bool:
         return self.runs_spring and user_agent.startswith(JAVA_USER_AGENT)

@@ -176,11 +176,6 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
         These are the Rollbook namespaces in which the pod can register. If there are no namespace rules, they
         are ``public`` and the namespace named after the pod's Kubernetes namespace.
         """
-        rules = self._namespace_rules.rules
-        if not rules:
+        if not self._namespace_rules.rules:
             return dict.fromkeys((DEFAULT_NAMESPACE, kubernetes_namespace))
-        return dict.fromkeys(
-            rule.registry_namespace(kubernetes_namespace)
-            for rule in rules
-            if rule.applies_to(kubernetes_namespace)
-        )
+        return dict.fromkeys(self._namespace_rules.list_namespaces(kubernetes_namespace))

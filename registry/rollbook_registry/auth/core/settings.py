@@ -161,6 +161,10 @@ class AuthSettings(SettingsGroup):
         return self.nacos_auth or self.auth == "users"
 
     @property
+    def has_service_accounts(self) -> bool:
+        return self.needs_identity and self.auth != "users"
+
+    @property
     def accepts_users(self) -> bool:
         """Whether users can exist and log in, which lets clients get ready before logins are required."""
         return self.needs_login or self.needs_identity

@@ -91,7 +91,7 @@ class BrowserSessions:
         # With --auth none, all clients have the same permissions, so the console offers no login.
         self.login_kinds = LoginKinds(
             password=settings.needs_identity and logins.login_required,
-            token=settings.needs_identity and settings.auth != "users",
+            token=settings.has_service_accounts,
             single_sign_on=bool(settings.oidc_issuer),
         )
 

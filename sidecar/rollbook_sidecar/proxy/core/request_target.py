@@ -28,7 +28,7 @@ SERVICE_HOST_FORMAT: Final = (
     "{service}.rollbook, optionally with .{group}.group and .{namespace}.ns before .rollbook"
 )
 
-_PROXY_PATH: Final = re.compile(r"/proxy/([^/?#]+)(/[^?#]*)?(\?[^#]*)?")
+_PROXY_PATH: Final = re.compile(r"(?:/namespaces/([^/?#]+))?/proxy/([^/?#]+)(/[^?#]*)?(\?[^#]*)?")
 _ABSOLUTE_URL: Final = re.compile(r"([^:/?#]+)://([^/?#]*)(/[^?#]*)?(\?[^#]*)?")
 
 
@@ -66,12 +66,12 @@ def parse_request_target(method: str, raw_target: str, home_namespace: str) -> R
         )
     found = _PROXY_PATH.match(raw_target)
     if found is not None:
-        service, path, query = found.groups()
+        namespace, service, path, query = found.groups()
         return RequestTarget(
-            _parse_path_service(service, home_namespace),
+            _parse_path_service(service, namespace or home_namespace),
             f"{path or '/'}{query or ''}",
             "",
-            raw_target[: found.end(1)],
+            raw_target[: found.end(2)],
             bool(path),
         )
     found = _ABSOLUTE_URL.match(raw_target)

@@ -59,7 +59,7 @@ def _add_prefix(path: str, target: RequestTarget) -> str:
     # If the forwarded path starts with /proxy/, the instance has its own routes there. In that case, only a
     # path with this service's full prefix is treated as already translated.
     known = f"{target.prefix}/" if target.target.startswith(PROXY_PATH_PREFIX) else PROXY_PATH_PREFIX
-    return path if f"{path}/".startswith(known) else f"{target.prefix}{path}"
+    return path if f"{path}/".startswith((known, f"{target.prefix}/")) else f"{target.prefix}{path}"
 
 
 def _remove_dot_segments(path: str) -> str:

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 import yaml
 from tests.support.programs.processes import LoggedProcess
 
+from scenes.release import SHARED
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
@@ -28,7 +30,7 @@ class Release:
     def upgrade(self, chart: Path, *more: str) -> None:
         """Install or upgrade the release without waiting for its pods."""
         # The CRDs may belong to another release in the cluster.
-        given = ["--set", f"fullnameOverride={self.name},crds.install=false"]
+        given = ["--set", f"fullnameOverride={self.name},crds.install=false", SHARED]
         # The cluster may have no node to run the setup Job, and local processes mount no Secrets or volumes.
         given += ["--no-hooks", "--set", "tls.generate=false,registry.persistence.enabled=false"]
         command = ("upgrade", "--install", self.name, str(chart), "--create-namespace")

@@ -50,7 +50,6 @@ def make_plan(**changes):
         "stateful_set": make_registry(),
         "explicit": frozenset(),
         "etcd_members": 0,
-        "has_webhook": True,
         "classless_claims": {CLAIM: "registry.persistence.storageClass"},
         "import_secret": "",
         "tls_secret": "book-generated-tls",

@@ -346,7 +346,7 @@ def test_sidecar_namespace_comes_from_the_rules(pod):
 
     assert env(made) == ("shop", "shop")
     made["metadata"]["annotations"]["rollbook.io/namespace"] = "test"
-    assert env(made) == ("test", "shop")
+    assert env(made) == ("test", "test")
 
 
 def test_sidecar_metrics_are_public_only_if_enabled(pod):

@@ -56,6 +56,7 @@ def test_pod_gets_one_container_without_the_settings_that_have_their_default_val
     assert [container["name"] for container in pod["spec"]["initContainers"]] == ["rollbook-sidecar"]
     assert pod["metadata"]["labels"]["rollbook.io/nacos-pod"] == "true"
     assert {name.removeprefix("ROLLBOOK_") for name in env_of(pod)} == {
+        "HOME_NAMESPACE",  # It records the namespace of a pod whose sidecar registers no service.
         *("OWNER", "IP", "DRAIN_SECRET", "REGISTRY", "TOKEN_FILE", "CACHE_DIR", "NACOS_CLIENT", "NACOS_PORT"),
         "NACOS_SPRING",
     }

@@ -10,8 +10,10 @@ from rollbook_sidecar.proxy.core.request_target import parse_request_target
 from rollbook_sidecar.proxy.core.response_urls import translate_header_lines
 
 
-@pytest.mark.parametrize("start", ["", "/a/start"])
-async def test_redirects_and_cookies_match_a_direct_call(proxy, start):
+@pytest.mark.parametrize(
+    ("prefix", "start"), [("", ""), ("", "/a/start"), ("/namespaces/public", "/a/start")]
+)
+async def test_redirects_and_cookies_match_a_direct_call(proxy, prefix, start):
     locations = ["/items/", "/healthz", "next?a=/b", "../../../healthz", "/../x", "http://{}/y", "//{}", ".."]
     cookies = ["Set-Cookie: root=1; Path=/", "Set-Cookie: items=1; path=/items", "Set-Cookie: default=1"]
 
@@ -34,7 +36,7 @@ async def test_redirects_and_cookies_match_a_direct_call(proxy, start):
     async with Backend(respond) as backend, proxy(backend) as caller:
         authority = f"127.0.0.1:{backend.port}"
         for location in (each.format(authority) for each in locations):
-            proxied = await follow(f"http://127.0.0.1:{port_of(caller)}/proxy/orders", location)
+            proxied = await follow(f"http://127.0.0.1:{port_of(caller)}{prefix}/proxy/orders", location)
             assert proxied == await follow(f"http://{authority}", location), location
 
 
@@ -42,6 +44,10 @@ async def test_redirects_and_cookies_match_a_direct_call(proxy, start):
     ("target", "line", "expected"),
     [
         ("/proxy/t%2Fg@@s/", "location: /a//b?#c", "location: /proxy/t%2Fg@@s/a//b?#c"),
+        ("/namespaces/n/proxy/s/", "Location: /x", "Location: /namespaces/n/proxy/s/x"),
+        ("/namespaces/n/proxy/s/", "Location: /namespaces/n/proxy/s/x", None),
+        ("/namespaces/n/proxy/s/", "Set-Cookie: a=1; Path=/", "Set-Cookie: a=1; Path=/namespaces/n/proxy/s"),
+        ("/proxy/s/", "Location: /namespaces/x", "Location: /proxy/s/namespaces/x"),
         ("/proxy/s/", "Location: /%2E%2e/x", "Location: /proxy/s/x"),
         ("/proxy/s/", "Location: HTTP://Instance.test/x", "Location: /proxy/s/x"),
         ("/proxy/s/", "Content-Location: /x", "Content-Location: /proxy/s/x"),

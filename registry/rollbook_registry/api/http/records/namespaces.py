@@ -9,7 +9,7 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE, CLUSTER_HEADER
-from rollbook_common.api.responses import Namespaces, NamespaceShown
+from rollbook_common.api.responses import Namespaces, NamespaceShown, PodAccess
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.http.declarations import parameters
@@ -63,6 +63,7 @@ class NamespacesApi:
         configs: ConfigCenter,
     ) -> None:
         self._configs = configs
+        self._settings = context.settings
         self._service_access = context.service_access
         self._registry = context.registry
         self._records = context.registry.catalog.durable_records
@@ -79,6 +80,8 @@ class NamespacesApi:
         return [
             read_route("/namespaces", "namespaces", self.list_namespaces,
                        Namespaces, "All namespaces that have a record or are not empty."),
+            read_route(f"{namespace}/pod-access", "pod_access", self.describe_pod_access,
+                       PodAccess, "Which pods can use the namespace."),
             write_route("PUT", namespace, "set_namespace", self.set_namespace,
                         NamespaceShown, "The namespace record was saved.", body=namespace_body),
             write_route("DELETE", namespace, "delete_namespace", self.delete_namespace,
@@ -111,6 +114,13 @@ class NamespacesApi:
             "namespaces",
             (self._describe_namespace(n, can_read, with_author=can_see_authors(identity)) for n in names),
         )
+
+    async def describe_pod_access(self, _: ApiRequest, values: ParameterValues) -> web.Response:
+        """Report whether the namespace rules let pods use a namespace, which does not need to exist."""
+        rules = self._settings.namespace_rules
+        if not rules.rules and not self._settings.has_service_accounts:
+            return make_json_response(PodAccess(pods="absent"))
+        return make_json_response(PodAccess(pods=rules.find_pod_access(values[parameters.NAMESPACE_IN_PATH])))
 
     async def set_namespace(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Set a namespace's description and quotas.

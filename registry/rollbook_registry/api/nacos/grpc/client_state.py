@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 import structlog
 
 from rollbook.errors import Problem, over_limit
-from rollbook.model.identifiers import LeaseId, ServiceKey
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, LeaseId, ServiceKey
 from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, MAY_IGNORE_WEIGHTS, NO_SUPPORT
 from rollbook_common.nacos.messages import (
     BRIDGE_USER_AGENT,
@@ -245,7 +245,13 @@ class NacosConnection:
             send=stream.send_payload,
             clock=clock,
             is_application=not peer.is_bridge,
+            default_namespace=self.default_namespace,
         )
+
+    @property
+    def default_namespace(self) -> str:
+        """The namespace that the default Nacos namespace stands for on this connection."""
+        return self.peer.pod.namespace if self.peer.pod else DEFAULT_NAMESPACE
 
     @property
     def lasting_name(self) -> str:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
     from rollbook_registry.api.nacos.grpc.instance_handlers import RequestHandler
+    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
 
@@ -134,7 +135,7 @@ class ConfigRequestHandlers:
         listener = connection.config_listener
         if request.listen is not False:
             self._check_subscription_count(len(request.config_listen_contexts or ()))
-        contexts = await _parse_contexts(request)
+        contexts = await _parse_contexts(request, connection.peer.pod)
         if request.listen is False:
             async for key in paced(contexts):
                 listener.stop_listening(key)
@@ -182,7 +183,9 @@ class ConfigRequestHandlers:
         if connection.is_closed:
             return messages.ConfigFuzzyWatchResponse()
         if connection.config_watcher is None:
-            connection.config_watcher = ConfigWatcher(self._watches, connection.stream.send_unacknowledged)
+            connection.config_watcher = ConfigWatcher(
+                self._watches, connection.stream.send_unacknowledged, connection.default_namespace
+            )
         await self._watches.watch_pattern(
             connection.config_watcher,
             identity,
@@ -200,14 +203,13 @@ def _read_key(request: messages.ConfigRequest) -> ConfigKey:
 
 
 async def _parse_contexts(
-    request: messages.ConfigBatchListenRequest,
+    request: messages.ConfigBatchListenRequest, pod: RelayedPod | None
 ) -> dict[ConfigKey, messages.ConfigListenContext]:
     contexts = {}
     async for context in paced(request.config_listen_contexts or ()):
         # Skip invalid names, which cannot exist anyway, so that the client's other listeners keep working.
         with contextlib.suppress(Problem):
-            key = config_parameters.parse_config_key(
-                context.data_id or "", context.group or "", context.tenant or ""
-            )
+            tenant = pod.resolve_namespace(context.tenant or "") if pod else context.tenant or ""
+            key = config_parameters.parse_config_key(context.data_id or "", context.group or "", tenant)
             contexts[key] = context
     return contexts

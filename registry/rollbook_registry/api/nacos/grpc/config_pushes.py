@@ -67,6 +67,7 @@ class GrpcConfigListener(ConfigListener):
         "_center",
         "_clock",
         "_default_names",
+        "_default_namespace",
         "_fetching",
         "_pushes",
         "_repeats",
@@ -83,6 +84,7 @@ class GrpcConfigListener(ConfigListener):
         send: Callable[[bytes], None],
         clock: Callable[[], float],
         is_application: bool = True,
+        default_namespace: str = DEFAULT_NAMESPACE,
     ) -> None:
         super().__init__(client, protocol="grpc", is_application=is_application)
         self._center = center
@@ -97,6 +99,7 @@ class GrpcConfigListener(ConfigListener):
         # either "" or "public" for the default namespace. Python clients share connections, so a single
         # connection can use both names.
         self._default_names: dict[str, None] = {}
+        self._default_namespace = default_namespace
         self.is_closed = False
 
     def listen(self, key: ConfigKey, md5: str, tenant: str, *, compare: bool = True) -> bool:
@@ -108,7 +111,7 @@ class GrpcConfigListener(ConfigListener):
         if known is None or (known.confirmed, known.notified) != (md5, current):
             self._center.subscriptions.subscribe(self, key, md5)
             self._center.subscriptions.set_notified(self, key, current)
-        if key.namespace == DEFAULT_NAMESPACE:
+        if key.namespace == self._default_namespace:
             self._default_names[tenant.strip()] = None
         self._end_push(key)
         if md5 == current:
@@ -182,7 +185,7 @@ class GrpcConfigListener(ConfigListener):
 
     def _push_change(self, key: ConfigKey, md5: str) -> None:
         self._pushes[key] = _Push(md5, self._clock())
-        for tenant in self._default_names if key.namespace == DEFAULT_NAMESPACE else (key.namespace,):
+        for tenant in self._default_names if key.namespace == self._default_namespace else (key.namespace,):
             message = ConfigChangeNotify(
                 request_id=f"{_PUSH_ID_PREFIX}{md5}/{key}",
                 data_id=key.data_id,

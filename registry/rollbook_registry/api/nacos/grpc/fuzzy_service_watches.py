@@ -45,7 +45,9 @@ class ServiceWatches(FuzzyWatches[ServiceKey, Pattern]):
     ) -> messages.NacosResponse:
         """Start or cancel a watch on the set of services whose names match a pattern."""
         pattern = request.group_key_pattern or ""
-        watcher = connection.service_watcher or ServiceWatcher(self, connection.stream.send_unacknowledged)
+        watcher = connection.service_watcher or ServiceWatcher(
+            self, connection.stream.send_unacknowledged, connection.default_namespace
+        )
         connection.service_watcher = watcher
         if request.watch_type == "CANCEL_WATCH":
             watcher.remove_pattern(pattern)

@@ -11,7 +11,8 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from rollbook.errors import bad_size, bad_value, over_limit
-from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, ServiceKey
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import paced, run_slice
 
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.auth.core.identity import ClientIdentity
 
-K = TypeVar("K")
+K = TypeVar("K", ServiceKey, ConfigKey)
 K_contra = TypeVar("K_contra", contravariant=True)
 
 INITIAL_SYNC: Final = "FUZZY_WATCH_INIT_NOTIFY"
@@ -49,11 +50,15 @@ class FuzzyWatcher(Generic[K, P]):
     Attributes:
         patterns: The parsed patterns, keyed by the string that the client sent.
         known: The names that the client is assumed to have.
+        default_namespace: The namespace that the default Nacos namespace stands for on this connection.
     """
 
-    def __init__(self, watches: FuzzyWatches[K, P], send: Callable[[bytes], None]) -> None:
-        self._watches = watches
+    def __init__(
+        self, watches: FuzzyWatches[K, P], send: Callable[[bytes], None], default_namespace: str
+    ) -> None:
+        self._watches: FuzzyWatches[K, P] = watches
         self._send = send
+        self.default_namespace = default_namespace
         self.identity: ClientIdentity
         self.patterns: dict[str, P] = {}
         self.known: set[K] = set()
@@ -74,11 +79,12 @@ class FuzzyWatcher(Generic[K, P]):
         # A known name may belong to a pattern that has since been canceled. It is forgotten here, because
         # canceling would otherwise have to compare every known name with every remaining pattern.
         self.known.discard(key)
-        if not any(pattern.matches(key) for pattern in self.patterns.values()):
-            return
-        if exists:
+        spellings = {
+            self._spell(key, text) for text, pattern in self.patterns.items() if pattern.matches(key)
+        }
+        if exists and spellings:
             self.known.add(key)
-        self._push(self._watches.make_change(key, exists=exists))
+        self._push(*(self._watches.make_change(spelling, exists=exists) for spelling in spellings))
 
     async def push_differences(
         self, text: str, matching: list[K], received: set[K], *, is_initial: bool
@@ -97,7 +103,7 @@ class FuzzyWatcher(Generic[K, P]):
                 return  # the watch was canceled, or the connection has closed
             # Look the names up again, so that this push cannot undo a change that was pushed in the meantime.
             names = {
-                key: self._update_known(key, self.patterns[text])
+                self._spell(key, text): self._update_known(key, self.patterns[text])
                 for key in differing[start : start + NAMES_PER_PUSH]
             }
             sync = messages.FuzzyWatchSync(
@@ -110,6 +116,12 @@ class FuzzyWatcher(Generic[K, P]):
         if is_initial and text in self.patterns:
             sync = messages.FuzzyWatchSync(group_key_pattern=text, sync_type=INITIAL_SYNC_FINISHED)
             self._push(*self._watches.make_sync(sync, {}))
+
+    def _spell(self, key: K, text: str) -> K:
+        """Return a name in the namespace that a pattern uses, because the client ignores any other name."""
+        if key.namespace == self.default_namespace and _split_pattern(text)[0] == DEFAULT_NAMESPACE:
+            return key._replace(namespace=DEFAULT_NAMESPACE)
+        return key
 
     def _update_known(self, key: K, pattern: P | None = None) -> bool:
         """Return whether a name is visible to the client. If it is, add it to ``known``."""
@@ -177,7 +189,9 @@ class FuzzyWatches(ABC, Generic[K, P]):
             Problem: 400 ``bad_value`` if the pattern is invalid, or 429 ``limit_reached`` if the connection
                 has too many patterns.
         """
-        pattern = self._make_pattern(*_split_pattern(text))
+        requested, group, name_pattern = _split_pattern(text)
+        namespace = watcher.default_namespace if requested == DEFAULT_NAMESPACE else requested
+        pattern = self._make_pattern(namespace, group, name_pattern)
         if text not in watcher.patterns and len(watcher.patterns) >= self._max_patterns:
             raise over_limit(
                 f"a connection can watch at most {self._max_patterns} patterns",
@@ -190,7 +204,11 @@ class FuzzyWatches(ABC, Generic[K, P]):
         # Register the watcher first. The search yields to the event loop, so changes could be missed.
         self._watchers[watcher] = None
         matching = await self._find_matches(identity, pattern)
-        received_keys = {key async for name in paced(received) if (key := self._parse_key(name)) is not None}
+        received_keys = {
+            key._replace(namespace=namespace) if key.namespace == requested else key
+            async for name in paced(received)
+            if (key := self._parse_key(name)) is not None
+        }
         await watcher.push_differences(text, matching, received_keys, is_initial=is_initial)
 
     def _note_changes(self, keys: Iterable[K]) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from itertools import product
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import structlog
 
 from rollbook.errors import Problem
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
     from rollbook_registry.api.nacos.grpc.rejections import Rejections
     from rollbook_registry.api.nacos.grpc.stream import NacosStream
+    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
     from rollbook_registry.auth.revocation import Revocations
 
 log = structlog.get_logger("rollbook.nacos")
@@ -106,6 +108,7 @@ class RequestDispatcher:
             if body is None:
                 body = await decode_large_body(request, request_type)
                 request_id = body.request_id
+            body = _apply_pod_namespace(body, pod)
             if connection.is_closed:
                 return self._rejections.reject_request(
                     "not_set_up", ErrorCode.UNREGISTERED, "Connection is unregistered."
@@ -182,6 +185,17 @@ class RequestDispatcher:
             stream.connection.restrict_services(
                 lambda key: any(self._access.can_access(user, key, WRITE) for user in users)
             )
+
+
+def _apply_pod_namespace(body: messages.NacosRequest, pod: RelayedPod | None) -> messages.NacosRequest:
+    """Move a request into the pod's namespace. Listen requests are moved by their handler."""
+    if pod is None:
+        return body
+    if isinstance(body, messages.NamingRequest):
+        return msgspec.structs.replace(body, namespace=pod.resolve_namespace(body.namespace or ""))
+    if isinstance(body, messages.ConfigRequest):
+        return msgspec.structs.replace(body, tenant=pod.resolve_namespace(body.tenant or ""))
+    return body
 
 
 def _echo_request_id(

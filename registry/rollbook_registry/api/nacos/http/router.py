@@ -186,9 +186,10 @@ class NacosHttpApi:
             parameters = await _read_parameters(request, call)
             if path_parameters:
                 parameters = parameters.with_parameters(path_parameters)
+            pod = get_relayed_pod(get_connection(request))
+            parameters = _apply_pod_namespace(parameters, pod)
             describe_http_call(get_audited_request(), f"{method} {path}", parameters.values)
             client_ip = request.remote or ""
-            pod = get_relayed_pod(get_connection(request))
             identity = (pod and pod.identity) or await self._authenticate_request(
                 call, parameters, request.headers, client_ip
             )
@@ -437,6 +438,16 @@ def _record_rejection(request: web.Request, error: NacosError | AccessDenied) ->
     if isinstance(problem := error.__cause__ or error.__context__, Problem):
         record_http_rejection(request, problem)
         _note_pod_error(request, problem)
+
+
+def _apply_pod_namespace(parameters: Parameters, pod: RelayedPod | None) -> Parameters:
+    if pod is None:
+        return parameters
+    requested = parameters.get_text("tenant") or parameters.get_namespace_id()
+    namespace = pod.resolve_namespace(requested)
+    if namespace == requested:
+        return parameters
+    return parameters.with_parameters({"tenant": namespace, "namespaceId": namespace})
 
 
 def _note_pod_error(request: web.Request, problem: Problem) -> None:

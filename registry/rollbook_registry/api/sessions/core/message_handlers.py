@@ -28,6 +28,7 @@ from rollbook.model.identifiers import (
     make_service_key,
 )
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FRAME, MAX_SERVICES_PER_BARRIER
+from rollbook.patterns import WILDCARD
 from rollbook_common.api.failure_reasons import clean_reason
 from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.api.sessions.core.audit_events import audit_refusal
@@ -383,7 +384,11 @@ class RegistrySession:
         services, found, parents = self._registry.catalog.services, [], []
         while services.index_spellings(1000):
             yield
-        for name in frame.services:
+        names = frame.services
+        if len(names) == 1 and names[0][0] == WILDCARD:
+            _, group, service = names[0]
+            names = [(namespace, group, service) for namespace in sorted(services.namespaces())]
+        for name in names:
             if readable := [s for s in services.find_ignoring_case(*name) if self._transport.can_read(s.key)]:
                 # Return at most two spellings that have instances, which is enough for the client to detect
                 # that the name is ambiguous.

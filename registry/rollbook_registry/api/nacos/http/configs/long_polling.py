@@ -142,8 +142,9 @@ class ConfigPollHandlers:
             raise NacosError(problem.detail, status=503) from problem
         listened = {}
         async for entry in paced(parse_listened_configs(text)):
+            tenant = request.pod.resolve_namespace(entry.tenant) if request.pod else entry.tenant
             try:
-                key = config_parameters.parse_config_key(entry.data_id, entry.group, entry.tenant)
+                key = config_parameters.parse_config_key(entry.data_id, entry.group, tenant)
             except Problem:
                 continue  # this name cannot exist, and an error would break the client's other listeners
             listened[key] = entry._replace(md5=entry.md5[:_MAX_MD5_LENGTH])

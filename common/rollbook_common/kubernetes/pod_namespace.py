@@ -1,0 +1,51 @@
+"""Decides a pod's Rollbook namespace, which applies to everything that the pod does.
+
+The namespace is chosen when the pod is created, and never changes. Moving a running pod would separate it
+from its callers, its configurations, and its sidecar, which all stay where they are.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from rollbook.errors import Problem
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.pod_service_and_ports import NAMESPACE
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
+
+STARTED_IN: Final = "status.rollbook.io/namespace"
+"""The annotation in which the webhook records the namespace of a pod that has no sidecar to remember it."""
+
+
+def choose_pod_namespace(pod: Mapping[str, Any], rules: NamespaceRules) -> str:
+    """Return the namespace that the pod started with or, if none was recorded, the one that it would get."""
+    metadata = pod["metadata"]
+    annotated = read_namespace_annotation(pod, NAMESPACE)
+    variables = read_sidecar_environment(pod) or {}
+    if variables.get("ROLLBOOK_SERVICE"):
+        return variables.get("ROLLBOOK_NAMESPACE") or DEFAULT_NAMESPACE
+    if "ROLLBOOK_DRAIN_SECRET" in variables:
+        # The webhook has injected this sidecar. An older webhook omits the variable for `public`.
+        return variables.get("ROLLBOOK_HOME_NAMESPACE") or annotated or DEFAULT_NAMESPACE
+    recorded = read_namespace_annotation(pod, STARTED_IN)
+    return recorded or annotated or rules.default_registry_namespace(metadata["namespace"])
+
+
+def read_namespace_annotation(pod: Mapping[str, Any], name: str) -> str:
+    """Return the namespace in an annotation, or an empty string if it is missing or invalid."""
+    try:
+        return check_namespace((pod["metadata"].get("annotations") or {}).get(name, "").strip())
+    except Problem:
+        return ""
+
+
+def read_sidecar_environment(pod: Mapping[str, Any]) -> dict[str, str] | None:
+    for container in (pod.get("spec") or {}).get("initContainers") or []:
+        if container.get("name") == SIDECAR_CONTAINER:
+            return {item["name"]: item.get("value") or "" for item in container.get("env") or []}
+    return None

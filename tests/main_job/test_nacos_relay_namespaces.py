@@ -1,0 +1,220 @@
+"""The relay moves requests for the default Nacos namespace into the pod's Rollbook namespace."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from urllib.parse import unquote
+
+import pytest
+from tests.support.nacos.grpc_client import ports
+from tests.support.nacos.relay_scene import INSTANCE_PATH, POD_IP, Scene, register
+from tests.support.timeouts import TIMEOUT, until
+
+from rollbook.model.configs import compute_md5
+
+pytestmark = pytest.mark.slow
+
+DEFAULT_NAMES = ("", "public")
+CONFIG = {"dataId": "app.yaml", "group": "DEFAULT_GROUP"}
+OTHER_PORTS = {"public": 1001, "bank": 1002}
+
+
+@pytest.fixture
+async def start_scene(launcher, tmp_path):
+    """Start a pod that can use every namespace, so that a request that is not moved would succeed."""
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def start(**variables):
+            scene = Scene(launcher, stack, tmp_path)
+            await scene.start(variables=variables, kubernetes_namespaces=("*=./*", "*=*/*"))
+            for namespace in ("shop", "public", "bank"):
+                await scene.publish(namespace, f"from: {namespace}")
+            for namespace, port in OTHER_PORTS.items():
+                await add_instance(scene, namespace, port)
+            return scene
+
+        yield start
+
+
+@pytest.fixture
+async def scene(start_scene):
+    return await start_scene(NACOS_NAMESPACE="shop")
+
+
+async def add_instance(scene, namespace, port, service="orders"):
+    body = json.dumps({"ip": "127.0.0.9", "port": port})
+    await scene.as_operator("POST", f"/services/{service}/instances?namespace={namespace}", body)
+
+
+async def read_config(client, tenant, data_id="app.yaml"):
+    _, body = await client.ask("ConfigQueryRequest", **CONFIG | {"dataId": data_id}, tenant=tenant)
+    return body.get("content")
+
+
+async def query_ports(client, namespace):
+    return ports((await client.about("ServiceQueryRequest", namespace=namespace))[1]["serviceInfo"])
+
+
+@pytest.mark.parametrize("default", DEFAULT_NAMES)
+async def test_grpc_client_registers_and_discovers_in_the_namespace_of_its_pod(scene, default):
+    client = await scene.connect()
+    for kind, port in (("InstanceRequest", 8080), ("BatchInstanceRequest", 8081)):
+        assert await register(client, namespace=default, kind=kind, port=port) == 0
+        assert await query_ports(client, default) == await query_ports(client, "shop") == [port]
+    assert scene.instances() == [(POD_IP, True)]
+    assert await query_ports(client, "bank") == [1002]
+
+    await add_instance(scene, "shop", 80, "stock")
+    _, listed = await client.about("ServiceListRequest", namespace=default, pageNo=1, pageSize=10)
+    assert sorted(listed["serviceNames"]) == ["orders", "stock"]
+
+    await client.about("SubscribeServiceRequest", namespace=default, subscribe=True)
+    assert ports(await client.pushed()) == [8081]
+    await add_instance(scene, "public", 1003)
+    await add_instance(scene, "shop", 8082)
+    assert ports(await client.pushed()) == [8081, 8082]
+
+
+@pytest.mark.parametrize("tenant", [*DEFAULT_NAMES, "shop"])
+async def test_grpc_client_reads_and_watches_the_configurations_of_its_pod(scene, tenant):
+    client = await scene.connect()
+    assert await read_config(client, tenant) == "from: shop"
+    assert await read_config(client, "bank") == "from: bank"
+    context = CONFIG | {"tenant": tenant, "md5": compute_md5(b"from: shop")}
+    _, body = await client.ask("ConfigBatchListenRequest", listen=True, configListenContexts=[context])
+    assert body["changedConfigs"] == []
+
+    # A client ignores a notification unless it spells the namespace as the client's listener does.
+    await scene.publish("shop", "from: elsewhere")
+    _, push = await client.hear("ConfigChangeNotifyRequest")
+    assert (push["dataId"], push.get("tenant", "")) == ("app.yaml", tenant)
+    _, body = await client.ask("ConfigBatchListenRequest", listen=True, configListenContexts=[context])
+    assert [changed.get("tenant", "") for changed in body["changedConfigs"]] == [tenant]
+
+
+async def test_dubbo_publishes_its_metadata_in_the_namespace_of_its_pod(start_scene):
+    scene = await start_scene(NACOS_NAMESPACE="shop", NACOS_DUBBO="true")
+    client = await scene.connect()
+    for number, default in enumerate(DEFAULT_NAMES):
+        _, body = await client.ask(
+            "ConfigPublishRequest", dataId=f"Grpc{number}", group="mapping", tenant=default, content="a"
+        )
+        assert body["errorCode"] == 0
+        form = {"dataId": f"Http{number}", "group": "mapping", "tenant": default, "content": "a"}
+        assert await scene.http("POST", "/nacos/v1/cs/configs", **form) == (200, "true")
+    catalog = scene.registry.server.configs.catalog
+    counts = {name: len(list(catalog.iter_configs(name))) for name in ("shop", "public")}
+    assert counts == {"shop": 5, "public": 1}
+
+
+@pytest.mark.parametrize("default", [{}, {"namespaceId": ""}, {"namespaceId": "public"}], ids=str)
+async def test_http_client_registers_and_discovers_in_the_namespace_of_its_pod(scene, default):
+    async def call(method, path, **parameters):
+        status, text = await scene.http(method, path, **{"serviceName": "orders"} | default | parameters)
+        assert status == 200, (path, text)
+        return text
+
+    own = {"ip": POD_IP, "port": "8080"}
+    for path in (INSTANCE_PATH, "/nacos/v2/ns/instance", "/nacos/v3/client/ns/instance"):
+        await call("POST", path, **own)
+        assert scene.instances() == [(POD_IP, True)], path
+        listed = await call("GET", f"{path}/list")
+        assert "8080" in listed, path
+        assert "127.0.0.9" not in listed, path
+        assert "127.0.0.9" in await call("GET", f"{path}/list", namespaceId="bank"), path
+        await call("DELETE", path, **own)
+        assert scene.instances() == [], path
+
+    # A heartbeat that describes its instance registers it.
+    await call("PUT", f"{INSTANCE_PATH}/beat", beat=json.dumps({"ip": POD_IP, "port": 8081}))
+    assert scene.instances() == [(POD_IP, True)]
+    await add_instance(scene, "shop", 80, "stock")
+    for version in ("v1", "v2"):
+        assert "stock" in await call("GET", f"/nacos/{version}/ns/service/list", pageNo="1", pageSize="10")
+
+
+async def test_parameters_in_the_query_string_of_a_write_are_moved_too(scene):
+    query = f"serviceName=orders&ip={POD_IP}&port=8080&namespaceId=public"
+    assert await scene.http("POST", f"{INSTANCE_PATH}?{query}") == (200, "ok")
+    assert scene.instances() == [(POD_IP, True)]
+
+
+@pytest.mark.parametrize("default", DEFAULT_NAMES)
+async def test_http_client_reads_and_polls_the_configurations_of_its_pod(scene, default):
+    for path, name in (
+        ("/nacos/v1/cs/configs", "tenant"),
+        ("/nacos/v2/cs/config", "namespaceId"),
+        ("/nacos/v3/client/cs/config", "namespaceId"),
+    ):
+        for requested, expected in ((default, "shop"), ("bank", "bank")):
+            _, text = await scene.http("GET", path, groupName="DEFAULT_GROUP", **CONFIG, **{name: requested})
+            assert f"from: {expected}" in text, path
+
+    tenant = [default] if default else []
+    entry = "\x02".join([*CONFIG.values(), compute_md5(b"from: shop"), *tenant]) + "\x01"
+    headers, form = {"Long-Pulling-Timeout": "30000"}, {"Listening-Configs": entry}
+    async with asyncio.timeout(TIMEOUT), asyncio.TaskGroup() as tasks:
+        poll = tasks.create_task(scene.http("POST", "/nacos/v1/cs/configs/listener", headers=headers, **form))
+
+        async def is_listening():
+            return (await scene.as_operator("GET", "/configs/app.yaml/clients?namespace=shop"))["total"]
+
+        await until(is_listening)
+        assert not poll.done()
+        await scene.publish("shop", "from: elsewhere")
+    assert unquote(poll.result()[1]).strip() == "\x02".join([*CONFIG.values(), *tenant]) + "\x01"
+
+
+async def test_redirected_application_keeps_the_default_namespace(start_scene):
+    # The webhook sets no namespace for a pod that it redirects with replacedNacosServers.
+    scene = await start_scene(HOME_NAMESPACE="shop")
+    client = await scene.connect()
+    for default in DEFAULT_NAMES:
+        assert await register(client, namespace=default) == 0
+        assert await query_ports(client, default) == [1001, 8080]
+        assert await read_config(client, default) == "from: public"
+        assert (await scene.http("GET", "/nacos/v1/cs/configs", tenant=default, **CONFIG))[
+            1
+        ] == "from: public"
+    assert scene.instances() == []
+
+
+async def test_the_namespace_of_a_sidecar_grants_no_permissions(launcher, tmp_path):
+    async with contextlib.AsyncExitStack() as stack:
+        scene = await Scene(launcher, stack, tmp_path).start(variables={"NACOS_NAMESPACE": "bank"})
+        await scene.publish("bank", "from: bank")
+        assert await register(await scene.connect(), namespace="") == 403
+        assert (await scene.http("GET", "/nacos/v1/cs/configs", **CONFIG))[0] == 403
+
+
+@pytest.mark.parametrize("spelling", ["public", "shop"])
+@pytest.mark.parametrize(
+    ("kind", "field", "template"),
+    [("Naming", "serviceKey", "{0}@@DEFAULT_GROUP@@{1}"), ("Config", "groupKey", "{1}+DEFAULT_GROUP+{0}")],
+    ids=["services", "configurations"],
+)
+async def test_fuzzy_watch_reports_the_names_of_its_pod(scene, kind, field, template, spelling):
+    async def create(namespace, name):
+        await add_instance(scene, namespace, 80, name)
+        await scene.publish(namespace, "a", name)
+
+    for namespace, name in (("public", "a-foreign"), ("shop", "a-known"), ("shop", "a-new")):
+        await create(namespace, name)
+    client = await scene.connect()
+    await client.ask(
+        f"{kind}FuzzyWatchRequest",
+        groupKeyPattern=f"{spelling}>>*>>a-*",
+        receivedGroupKeys=[template.format(spelling, "a-known")],
+        watchType="WATCH",
+        initializing=True,
+    )
+    # A client ignores a name unless it spells the namespace as the client's pattern does.
+    _, sync = await client.hear(f"{kind}FuzzyWatchSyncRequest")
+    assert [context[field] for context in sync["contexts"]] == [template.format(spelling, "a-new")]
+    await client.hear(f"{kind}FuzzyWatchSyncRequest")
+    await create("public", "a-later-foreign")
+    await create("shop", "a-later")
+    _, change = await client.hear(f"{kind}FuzzyWatchChangeNotifyRequest")
+    assert change[field] == template.format(spelling, "a-later")
