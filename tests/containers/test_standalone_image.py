@@ -113,6 +113,35 @@ def test_the_example_serves_a_nacos_client_and_keeps_an_edit_when_it_is_recreate
 
 
 @pytest.mark.thorough
+def test_a_project_with_a_database_starts_only_with_the_printed_volume_and_then_keeps_an_edit(project):
+    environment = {"SPRING_DATASOURCE_PLATFORM": "mysql", "MYSQL_SERVICE_HOST": "mysql"}
+    project.define(environment=environment)
+    for _ in range(2):
+        assert project.compose("up", "--wait", "--pull=never", check=False).returncode != 0
+        assert project.state()["ExitCode"] == 2
+    printed = re.search(r"(?ms)^services:.*?^  nacos-data:$", project.logs())[0]
+    (project.directory / "compose.override.yaml").write_text(printed)
+
+    project.up()
+    project.execute("curl", "-fsSd", "content=edited", f"http://localhost:8848{CONFIG}")
+    project.compose("down")
+    project.up()
+    assert read_config(project) == "edited"
+
+
+@pytest.mark.thorough
+def test_the_printed_command_resets_the_password(project):
+    for password in ("forgotten", "a-new-password"):
+        environment = {"NACOS_AUTH_ENABLE": "true", "ROLLBOOK_NACOS_ADMIN_PASSWORD": password}
+        project.define(environment=environment, volumes=["data:/home/nacos/data"])
+        project.up()
+    command = re.search(r"rollbook-records reset-password.*", project.logs())[0]
+    project.execute("sh", "-c", f"echo {password} | {command} --password-file -")
+    form = f"username=nacos&password={password}"
+    assert "accessToken" in project.execute("curl", "-sd", form, "http://localhost:8848/nacos/v1/auth/login")
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize(("owner", "server_id"), [(0, 65532), (1234, 1234)])
 def test_the_server_gives_up_root_after_it_imports_private_files_into_a_bind_mount(project, owner, server_id):
     data = project.directory / "data"

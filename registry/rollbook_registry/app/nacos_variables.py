@@ -8,9 +8,14 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-LOGIN_VARIABLES: Final = ("NACOS_AUTH_ENABLE", "NACOS_CORE_AUTH_ENABLED", "nacos.core.auth.enabled")
+# Nacos 3 has separate switches for its clients, its admin API, and its console. Rollbook has only one.
+LOGIN_VARIABLES: Final = (
+    *("NACOS_AUTH_ENABLE", "NACOS_CORE_AUTH_ENABLED", "nacos.core.auth.enabled"),
+    *("NACOS_AUTH_ADMIN_ENABLE", "NACOS_CORE_AUTH_ADMIN_ENABLED", "nacos.core.auth.admin.enabled"),
+    *("NACOS_AUTH_CONSOLE_ENABLE", "NACOS_CORE_AUTH_CONSOLE_ENABLED", "nacos.core.auth.console.enabled"),
+)
 
-_LOGIN_OPTION: Final = re.compile(r"-Dnacos\.core\.auth\.enabled=true\b", re.IGNORECASE)
+_LOGIN_OPTION: Final = re.compile(r"-Dnacos\.core\.auth\.(?:admin\.|console\.)?enabled=true\b", re.IGNORECASE)
 
 
 def parse_switch(text: str) -> bool | None:

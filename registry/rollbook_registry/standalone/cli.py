@@ -26,9 +26,8 @@ from rollbook_common.program import logs
 from rollbook_common.settings.declarations import is_service_link, settings_command
 from rollbook_registry.app.cli import EXIT_USAGE, OPTION_GROUPS, serve
 from rollbook_registry.auth.core.user_records import check_username
-from rollbook_registry.standalone import environment, first_import
+from rollbook_registry.standalone import environment, first_import, first_start
 from rollbook_registry.standalone.server import StandaloneServer, StandaloneSettings
-from rollbook_registry.storage.directory_lock import make_data_directory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -57,12 +56,11 @@ def main(options: tuple[str, ...]) -> None:
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     home = Path(os.environ.pop("ROLLBOOK_STANDALONE_HOME", "/home/nacos"))
     for name, value in list(os.environ.items()):
-        # Remove Kubernetes service links. Keep MYSQL_SERVICE_HOST, which can also be a Nacos variable and at
-        # worst causes a warning.
+        # Remove Kubernetes service links. Keep MYSQL_SERVICE_HOST, which can also be a Nacos variable.
         if name.startswith(("NACOS", "ROLLBOOK", "SERVER")) and is_service_link(name, value):
             del os.environ[name]
     with _exit_on_error():
-        nacos = environment.NacosEnvironment(os.environ, home)
+        nacos = environment.NacosEnvironment(os.environ, home, " ".join(options))
         os.environ.pop(environment.PASSWORD_VARIABLE, "")
         if username := os.environ.pop(environment.USERNAME_VARIABLE, ""):
             check_username(username, environment.USERNAME_VARIABLE)
@@ -85,7 +83,7 @@ def _drop_nacos_command(command: click.Command, options: tuple[str, ...]) -> tup
     if options == ("-m", "standalone"):
         return ()
     if options and not re.match(r"--[\w-]+(?:=|$)", options[0]):
-        click.echo(f"Warning: Rollbook ignores the container's command and its arguments, so {remedy}.")
+        click.echo(f"Warning: Rollbook does not run the container's command, so {remedy}.")
         return ()
     try:
         command.make_parser(click.Context(command, **command.context_settings)).parse_args(list(options))
@@ -99,6 +97,7 @@ def _check_files(nacos: environment.NacosEnvironment, settings: StandaloneSettin
 
     logs.configure_logging("error", settings.log_format)
     _print_warnings(nacos, settings, environment.choose_password(nacos, settings))
+    first_start.check_mounts(nacos, settings)
     # The registry's own check would reject a short password.
     file_checks.check_files(dataclasses.replace(settings, nacos_admin_password_file=None))
 
@@ -117,17 +116,15 @@ def _run(nacos: environment.NacosEnvironment, username: str, settings: Standalon
     with _exit_on_error():
         password = environment.choose_password(nacos, settings)
         _print_warnings(nacos, settings, password)
-        make_data_directory(settings.data_dir)
-        pending = []
-        for mount in first_import.list_mounts(nacos.home):
-            if first_import.is_imported(mount, settings.data_dir):
-                click.echo(
-                    f"{mount} was imported on an earlier start. To repeat that, delete the data volume."
-                )
-            else:
-                pending.append(mount)
-        if pending:
-            _import_in_child_process(pending, settings)
+        with first_start.guard_import(nacos, settings):
+            pending = []
+            for mount in first_import.list_mounts(nacos.home):
+                if first_import.is_imported(mount, settings.data_dir):
+                    click.echo(f"{mount} was imported on an earlier start, so it is skipped.")
+                else:
+                    pending.append(mount)
+            if pending:
+                _import_in_child_process(pending, settings)
         if os.geteuid() == 0:
             _give_up_root(settings.data_dir)
     logs.configure_logging(settings.log_level, settings.log_format)

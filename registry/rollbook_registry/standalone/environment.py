@@ -12,7 +12,7 @@ from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET
 from rollbook_registry.app.nacos_variables import LOGIN_VARIABLES, find_login_request, parse_switch
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.first_administrator import read_password_file
-from rollbook_registry.standalone.nacos_properties import FILES, Property, normalize, read_properties
+from rollbook_registry.standalone.nacos_properties import Property, normalize, read_properties
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -24,10 +24,11 @@ PASSWORD_VARIABLE: Final = "ROLLBOOK_NACOS_ADMIN_PASSWORD"  # noqa: S105  # a va
 USERNAME_VARIABLE: Final = "ROLLBOOK_NACOS_ADMIN_USERNAME"
 
 _MAX_HTTP_PORT: Final = MAX_PORT - GRPC_PORT_OFFSET
+_DATABASE_PLATFORM: Final = ("spring.datasource.platform", "spring.sql.init.platform")
+_DATABASE_ADDRESS: Final = ("db.url", "db.url.0", "MYSQL_SERVICE_HOST")
 _DATABASE_VARIABLE: Final = re.compile(
     r"(?:SPRING_DATASOURCE|SPRING_SQL_INIT)_PLATFORM|(?:MYSQL|PGSQL|POSTGRESQL)_\w+|DB_URL(?:_\d+)?"
 )
-_NACOS_DATA: Final = ("derby-data", "config-data", "tenant-config-data", "protocol", "naming")
 
 _PORT: Final = ("nacos.server.main.port", "server.port", "NACOS_APPLICATION_PORT")
 _CONTEXT_PATH: Final = ("server.servlet.contextPath", "nacos.server.contextPath")
@@ -36,9 +37,10 @@ _CONSOLE_PORT: Final = "nacos.console.port"
 # These patterns match normalized names. An unknown Nacos property is reported, because it could matter.
 _RELEVANT: Final = re.compile(
     r"nacos|server|functionmode|managementserver|managementendpointswebbase|dburl|maxcontent|"
-    r"spring(?:config|applicationjson|datasourceplatform|sqlinit)|default(?:max|\w+quota)"
+    r"spring(?:config|datasourceplatform|sqlinit)|default(?:max|\w+quota)"
 )
 _INVISIBLE: Final = re.compile(
+    r"springconfig(?:additional)?location|"
     r"server(?:tomcat|error)|nacos(?:standalone|home|version|debug|log|cmdb|inetutils|serverip|prefer|"
     r"namingdistro|namingdatawarmup|coreprotocol|(?:core)?authcach)"
 )
@@ -48,9 +50,9 @@ _NEEDS_LOGINS: Final = re.compile(r"nacos(?:(?:core)?auth|security)")
 class NacosEnvironment:
     """The Nacos settings in a container's variables and mounted files. Invalid values raise a `Problem`."""
 
-    def __init__(self, variables: Mapping[str, str], home: Path) -> None:
+    def __init__(self, variables: Mapping[str, str], home: Path, command: str) -> None:
         self.variables, self.home = dict(variables), home
-        self.properties = list(read_properties(variables, home))
+        self.properties = read_properties(variables, home, command)
         self.console_port = self.read_port(_CONSOLE_PORT, default=8080)
         self.login_request = self._find_login_request()
 
@@ -70,12 +72,18 @@ class NacosEnvironment:
                 raise bad_value(found.label, found.value, f"a port number up to {_MAX_HTTP_PORT}")
         return default
 
+    def find_database(self) -> str:
+        """Return the label of a property that configures an external database, or an empty string."""
+        # The stock application.properties contains a URL even if its platform selects the embedded database.
+        if platforms := self.find(*_DATABASE_PLATFORM):
+            return next((each.label for each in platforms if each.value.lower() not in {"", "derby"}), "")
+        # Kubernetes sets MYSQL_SERVICE_HOST and MYSQL_PORT in every pod beside a Service named mysql.
+        link = self.variables.get("MYSQL_PORT", "")
+        addresses = [each for each in self.find(*_DATABASE_ADDRESS) if f"tcp://{each.value}:" not in link]
+        return next((each.label for each in addresses if each.value), "")
+
     def _find_login_request(self) -> str:
-        # A mounted file enables logins only together with a password. Otherwise, it causes a warning.
-        has_password = any(self.variables.get(PASSWORD_VARIABLE + end) for end in ("", "_FILE"))
         for found in self.find(*LOGIN_VARIABLES):
-            if found.source in FILES and not has_password:
-                continue
             if parse_switch(found.value) is None:
                 raise bad_value(found.label, found.value, "true or false")
             if parse_switch(found.value):
@@ -149,7 +157,7 @@ def choose_password(nacos: NacosEnvironment, settings: RegistrySettings) -> str:
             f"{request or '--auth'} requires logins, but there is no default password. Set "
             f"{PASSWORD_VARIABLE} to a password for the administrator, or set "
             f"{PASSWORD_VARIABLE}_FILE to the path of a file that contains it. The administrator is named "
-            f"nacos, unless you set {USERNAME_VARIABLE}.",
+            f"nacos, unless you set {USERNAME_VARIABLE}. To run without logins, turn that setting off.",
         )
     password_rules.check_new_password(given, PASSWORD_VARIABLE, allows_short=True)
     return given
@@ -178,43 +186,24 @@ def find_warnings(nacos: NacosEnvironment, settings: RegistrySettings, password:
     for source, group in itertools.groupby(ignored, lambda each: each.source or "the environment"):
         # The values are omitted, because they can be secrets.
         yield f"These Nacos settings in {source} have no effect: {', '.join(each.name for each in group)}."
-    if not settings.needs_login and any(parse_switch(each.value) for each in nacos.find(*LOGIN_VARIABLES)):
-        yield f"A mounted file asks for logins, but they stay off until you set {PASSWORD_VARIABLE}."
     if not password:
         yield (
             "Logins are off, so anyone who can reach this container can read and change all data. To require "
             f"logins, set NACOS_AUTH_ENABLE=true and set {PASSWORD_VARIABLE} to a password."
         )
-        for name in ("NACOS_AUTH_ADMIN_ENABLE", "NACOS_AUTH_CONSOLE_ENABLE"):
-            if parse_switch(nacos.variables.get(name, "")):
-                yield f"{name} has no effect, because logins are either required for everything or off."
     elif len(password) < password_rules.MIN_PASSWORD_LENGTH:
         yield "The administrator's password is short, so use it only for development and tests."
     yield from _find_ignored_data(nacos)
 
 
 def _find_ignored_data(nacos: NacosEnvironment) -> Iterator[str]:
-    environment, home = nacos.variables, nacos.home
-    remedy = f"mount a SQL dump or an export zip at {home}/import"
-    # Projects that use a database rarely mount the data directory, because Nacos did not need it.
-    remedy += (
-        f'. To keep your edits after "docker compose down", add the volume nacos-data:{home}/data, and '
-        "declare nacos-data under the top-level volumes key"
-    )
+    home = nacos.home
     if names := sorted(
-        name for name, text in environment.items() if text and _DATABASE_VARIABLE.fullmatch(name)
+        name for name, text in nacos.variables.items() if text and _DATABASE_VARIABLE.fullmatch(name)
     ):
         yield (
             f"Rollbook does not use your database, so it ignores {', '.join(names)}. To import the "
-            f"database's configurations, {remedy}."
+            f"database's configurations, mount a SQL dump or an export zip at {home}/import."
         )
-    for name in FILES:
-        if (home / name).exists():
-            is_read = any(each.source == name for each in nacos.properties)
-            exception = ", except for its ports, context path, and login switch" if is_read else ""
-            yield f"Rollbook ignores {home / name}{exception}. To import your configurations, {remedy}."
-    if any((home / "data" / name).exists() for name in _NACOS_DATA):
-        yield (
-            f"{home}/data contains data from Nacos, which Rollbook neither reads nor changes. To import "
-            f"those configurations, export them from Nacos and mount the zip file at {home}/import."
-        )
+    if any((home / "data" / name).exists() for name in ("protocol", "naming")):
+        yield f"Rollbook neither reads nor changes the persistent instances that Nacos left in {home}/data."

@@ -41,7 +41,9 @@ def list_mounts(home: Path) -> list[Path]:
     ``import`` can contain placeholders that its users are meant to replace with files in one namespace, so
     the ``import-NAMESPACE`` mounts that contain those files come first.
     """
-    return [*sorted(home.glob("import-*")), *home.glob("import")]
+    # In a name such as import-dev.zip, the extension is not meant to be part of the namespace.
+    named = [path for path in home.glob("import-*") if path.suffix.lower() not in {".zip", ".sql", ".gz"}]
+    return [*sorted(named), *home.glob("import")]
 
 
 def is_imported(mount: Path, data_dir: Path) -> bool:
@@ -94,6 +96,8 @@ async def _import_mount(mount: Path, server: RegistryServer) -> None:
     names = ", ".join(source.name for source in sources)
     destination = f" into {groups}" if added else ""
     click.echo(f"Imported {format_count(len(added), 'configuration')} from {names}{destination}.")
+    if len(sources) > 1:
+        click.echo("Note: if several of these sources contain a configuration, the first takes precedence.")
     if existing:
         click.echo(
             f"{'Note' if added else 'Warning'}: {mount} has not replaced any configuration that already "

@@ -7,6 +7,7 @@ separates a mount into the sources that the CLI expects.
 from __future__ import annotations
 
 import codecs
+import contextlib
 import gzip
 import re
 import zipfile
@@ -15,9 +16,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import click
 
 from rollbook.errors import Problem
-from rollbook.model.configs import DEFAULT_CONFIG_TYPE, guess_config_type
+from rollbook.model.configs import DEFAULT_CONFIG_TYPE, compute_md5, guess_config_type
 from rollbook.model.identifiers import DEFAULT_GROUP
-from rollbook_common.configs.archive_files import ArchiveLimits
+from rollbook_common.configs.archive import ConfigArchive
+from rollbook_common.configs.archive_files import ArchiveLimits, SourceFile
 from rollbook_common.configs.archive_layout import METADATA_FILES, is_clutter, is_project_documentation
 from rollbook_common.configs.sql_detection import POSTGRESQL_REASON, SCRIPT_NAME, is_postgresql_dump
 from rollbook_common.configs.zip_reader import iter_zip_files
@@ -32,6 +34,7 @@ _NACOS_TABLE: Final = re.compile(rb"\b(?:config_info|tenant_info)\b", re.IGNOREC
 _NACOS_ROW: Final = re.compile(
     rb"\b(?:(?:insert|replace)\b[^;(]{0,200}|copy \w+\.)\bconfig_info\b", re.IGNORECASE
 )
+_NACOS_SCHEMA: Final = re.compile(rb"\bcreate\s+table\b[^;(]{0,200}\bconfig_info\b", re.IGNORECASE)
 _USER_ROWS: Final = re.compile(
     rb"(?i)\b(?:insert|replace)\b[\w\s`.-]{0,100}?\busers`?\s*+(?:\(([^()]*+)\)\s*+)?values?([^;]*)"
 )
@@ -48,11 +51,11 @@ class ImportSource(NamedTuple):
 def find_sources(mount: Path, scratch: Path) -> list[ImportSource]:
     """Return a mount's plain files, its exports, and its dump. Derived files are written to ``scratch``."""
     files = [mount] if mount.is_file() else _list_files(mount)
-    if any(path.name in METADATA_FILES for path in files):
-        return [
-            ImportSource(mount, str(mount))
-        ]  # An unpacked export can contain SQL files as configurations.
-    plain, exports, zipped_dumps = [], [], []
+    # An unpacked export is imported as a whole, because it can contain SQL files as configurations.
+    folders = {path.parent for path in files if path.name in METADATA_FILES}
+    exports = [ImportSource(path, str(path)) for path in sorted(folders) if folders.isdisjoint(path.parents)]
+    files = [path for path in files if folders.isdisjoint(path.parents)]
+    plain, zipped_dumps = [], []
     scripts: dict[str, bytes] = {}
     for path in files:
         # A single-file mount has no file extension, so detect its type from its content.
@@ -69,11 +72,46 @@ def find_sources(mount: Path, scratch: Path) -> list[ImportSource]:
     if scripts or exports:
         # Next to a dump or an export, a file of an unknown type is probably a script or a Dockerfile.
         plain = [path for path in plain if guess_config_type(path.name) != DEFAULT_CONFIG_TYPE]
+    if len(exports) > 1:
+        _check_exports_agree(exports)
     chosen = _choose_scripts(scripts)
     used = {*map(str, plain), *(export.name for export in exports), *zipped_dumps, *chosen}
     if skipped := sorted({*map(str, files), *scripts} - used):
         click.echo(f"Note: skipping documentation and other unused files: {', '.join(skipped)}")
     return [*_link_plain_files(mount, plain, scratch), *exports, *_join_scripts(chosen, scratch)]
+
+
+def _check_exports_agree(exports: list[ImportSource]) -> None:
+    """Raise a `Problem` if two exports contain different versions of a configuration."""
+    seen: dict[str, tuple[str, str]] = {}
+    for export in exports:
+        try:
+            digests = dict(_digest_export(export.path))
+        except Problem as problem:
+            raise Problem("bad_value", f"{export.name}: {problem.detail}") from None
+        for name, digest in digests.items():
+            first_export, first_digest = seen.setdefault(name, (export.name, digest))
+            if digest != first_digest:
+                raise Problem(
+                    "bad_value",
+                    f"{first_export} and {export.name} contain different versions of {name}. Keep only one "
+                    "of them, or mount each at import-NAMESPACE if they belong to different namespaces.",
+                )
+
+
+def _digest_export(path: Path) -> Iterator[tuple[str, str]]:
+    with contextlib.ExitStack() as stack:
+        if path.is_dir():
+            files = [
+                SourceFile(file.relative_to(path).as_posix(), file.stat().st_size, file.read_bytes)
+                for file in _list_files(path)
+            ]
+        else:
+            files = list(iter_zip_files(stack.enter_context(path.open("rb")), ArchiveLimits()))
+        archive = ConfigArchive(files, group=DEFAULT_GROUP, has_loose_files=path.is_dir(), is_project=True)
+        for config in archive.configs:
+            with contextlib.suppress(Problem):  # The import skips an unreadable file with a warning.
+                yield config.name, compute_md5(archive.read_content(config))
 
 
 def _list_files(directory: Path) -> list[Path]:
@@ -157,6 +195,9 @@ def _choose_scripts(scripts: dict[str, bytes]) -> dict[str, bytes]:
     # Like the MySQL image, skip deeper folders, where projects keep upgrades and scripts for other databases.
     depth = min(name.count("/") for name in with_rows if name in scripts)
     names = sorted(name for name, data in scripts.items() if data and name.count("/") <= depth)
+    dumps = [name for name in names if name in with_rows and _NACOS_SCHEMA.search(scripts[name])]
+    if len({scripts[name] for name in dumps}) > 1:
+        raise Problem("bad_value", f"{' and '.join(dumps)} are different dumps of Nacos. Keep only one.")
     return {name: scripts[name] for name in names}
 
 

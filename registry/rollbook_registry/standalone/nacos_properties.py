@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook.errors import Problem
 from rollbook.parsers.properties_parser import parse_properties
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, detect_encoding
 
@@ -12,7 +14,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
-FILES: Final = ("init.d/custom.properties", "conf/application.properties")
+_DIRECTORIES: Final = ("init.d", "conf")
+_EXTENSIONS: Final = ("properties", "yml", "yaml")
+_LOCATION_KEYS: Final = ("springconfiglocation", "springconfigadditionallocation", "springconfigimport")
+_MAX_PLACEHOLDER_DEPTH: Final = 5
 
 _JAVA_VARIABLE: Final = re.compile(r"\w*(?:JAVA|JVM)\w*")
 _JAVA_OPTION: Final = re.compile(r"""(?<![^\s"'])(?:-D|--)([\w.-]+)=(\S*)""")
@@ -39,24 +44,72 @@ def normalize(name: str) -> str:
     return re.sub(r"[._-]", "", name).lower()
 
 
-def read_properties(environment: Mapping[str, str], home: Path) -> Iterator[Property]:
-    """Yield the properties in descending order of precedence."""
+def read_properties(environment: Mapping[str, str], home: Path, command: str) -> list[Property]:
+    """Return the properties in descending order of precedence, or raise a `Problem` for an unreadable source.
 
-    def resolve(text: str) -> str:
-        return _PLACEHOLDER.sub(lambda m: environment.get(m[1], m[2] or ""), text).strip(" \t\r\n\"'")
+    An unreadable source cannot be skipped, because it could turn logins on.
+    """
+    options = {"the command": command}
+    options |= {name: environment[name] for name in sorted(filter(_JAVA_VARIABLE.fullmatch, environment))}
+    found = [
+        Property(name, value, source)
+        for source, text in options.items()
+        for name, value in reversed(_JAVA_OPTION.findall(text))
+    ]
+    if text := environment.get("SPRING_APPLICATION_JSON"):
+        found += _parse("SPRING_APPLICATION_JSON", text.expandtabs())
+    found += [Property(name, value) for name, value in sorted(environment.items())]
+    # A file can activate a profile or import another file, so search again after reading each one.
+    visited: set[Path] = set()
+    while path := next((each for each in _find_files(found, home) if each not in visited), None):
+        visited.add(path)
+        data = path.read_bytes()
+        text = data.decode(detect_encoding(data), "replace").removeprefix(BYTE_ORDER_MARK)
+        found += _parse(str(path).removeprefix(f"{home}/"), re.sub(r"\r\n?", "\n", text))
+    values = {each.name: each.value for each in reversed(found)}
+    return [each._replace(value=_resolve(each.value, values)) for each in found]
 
-    for variable in sorted(filter(_JAVA_VARIABLE.fullmatch, environment)):
-        for name, text in reversed(_JAVA_OPTION.findall(environment[variable])):
-            yield Property(name, resolve(text), variable)
-    for name, text in sorted(environment.items()):
-        yield Property(name, resolve(text))
-    for file in FILES:
+
+def _find_files(properties: list[Property], home: Path) -> list[Path]:
+    """Return the files that Spring would read, including those of other locations and of active profiles."""
+
+    def list_values(*keys: str) -> list[str]:
+        return re.findall(r"""[^\s,;"']+""", " ".join(each.value for each in properties if each.key in keys))
+
+    names = [f"application-{profile}" for profile in (*list_values("springprofilesactive"), "standalone")]
+    names += ["custom", "application"]
+    paths = []
+    for location in (*list_values(*_LOCATION_KEYS, "customsearchlocations"), *_DIRECTORIES):
+        path = home / location.removeprefix("optional:").removeprefix("file:")
+        paths += [path, *(path / f"{name}.{end}" for name, end in itertools.product(names, _EXTENSIONS))]
+    return [path for path in paths if path.is_file()]
+
+
+def _parse(source: str, text: str) -> list[Property]:
+    if source.endswith(".properties"):
         try:
-            data = (home / file).read_bytes()
-            content = data.decode(detect_encoding(data), "replace").removeprefix(BYTE_ORDER_MARK)
-            entries = parse_properties(content)
-        except (OSError, ValueError):
-            # The file is missing or unreadable. If it exists, `find_warnings` reports that it is ignored.
-            continue
-        for name, text in entries.items():
-            yield Property(name, resolve(text), file)
+            return [Property(name, value, source) for name, value in parse_properties(text).items()]
+        except ValueError as error:
+            raise Problem("bad_value", f"cannot read {source}: {error}") from None
+    import yaml  # noqa: PLC0415  # rarely needed
+
+    try:
+        documents = list(yaml.load_all(text, yaml.BaseLoader))
+    except yaml.YAMLError:
+        # The parser's message quotes the content, which can contain a password.
+        raise Problem("bad_value", f"cannot read {source}: correct its syntax, or remove it") from None
+    return [each for document in reversed(documents) for each in _flatten(document, "", source)]
+
+
+def _flatten(node: object, name: str, source: str) -> Iterator[Property]:
+    if isinstance(node, dict):
+        for key, child in node.items():
+            yield from _flatten(child, f"{name}.{key}" if name else key, source)
+    else:
+        yield Property(name, str(node), source)
+
+
+def _resolve(text: str, values: Mapping[str, str]) -> str:
+    for _ in range(_MAX_PLACEHOLDER_DEPTH):
+        text = _PLACEHOLDER.sub(lambda found: values.get(found[1], found[2] or ""), text)
+    return text.strip(" \t\r\n\"'")

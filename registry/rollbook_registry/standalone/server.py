@@ -12,6 +12,7 @@ from rollbook_common.program.wording import format_count
 from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY, make_problem_response
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
 from rollbook_registry.console.lazy_loading import wants_html
 from rollbook_registry.standalone.pod_namespace import find_private_suffixes
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
@@ -69,7 +70,9 @@ class StandaloneServer(RegistryServer):
         ):
             click.echo(
                 "Warning: The configured password applies only to the first start with logins, and it does "
-                "not match the administrator's current password. To reset it, delete the data volume."
+                "not match the administrator's current password. If you have lost that password, run this "
+                "command in the container: rollbook-records reset-password "
+                f"--data-dir {self.settings.data_dir} --username {self._username or FIRST_ADMINISTRATOR}"
             )
 
     async def _open_http_port(

@@ -25,6 +25,7 @@ from tests.support.timeouts import TIMEOUT
 from rollbook_cli.commands import main as rollbook
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 from rollbook_registry.standalone import cli, first_import, pod_namespace
+from rollbook_registry.storage import volume_detection
 
 pytestmark = pytest.mark.slow
 
@@ -414,7 +415,8 @@ def test_logins_need_a_password_and_a_short_one_is_accepted_with_a_warning(conta
 
     container.mount("password", "\ufeffanother-password\r\n")
     output = container.start(NACOS_AUTH_ENABLE="true", **{f"{PASSWORD}_FILE": "password"})
-    assert "applies only to the first start" in output
+    assert f"reset-password --data-dir {container.home}/data/rollbook --username nacos\n" in output
+    assert "delete" not in output
     assert container.log_in("nacos") == 200
 
 
@@ -425,9 +427,126 @@ def test_clients_log_in_again_within_a_minute_even_after_a_restart(container):
         assert json.loads(body)["tokenTtl"] == 30
 
 
-def test_every_place_that_replaces_a_database_names_the_volume(container):
-    output = container.start(SPRING_DATASOURCE_PLATFORM="mysql")
-    assert f"add the volume nacos-data:{container.home}/data" in output
+ANONYMOUS = f"/var/lib/docker/volumes/{'0a' * 32}/_data"
+MYSQL = {"SPRING_DATASOURCE_PLATFORM": "mysql"}
+
+
+@pytest.fixture
+def mount_data(container, monkeypatch):
+    """Return a function that makes the data directory appear to be mounted from a path on the host."""
+    monkeypatch.setattr(volume_detection, "MOUNT_TABLE", container.home / "mountinfo")
+
+    def mount(source):
+        kind = "tmpfs" if source == "/" else "ext4"
+        container.mount("mountinfo", f"2 1 8:1 {source} {container.home}/data rw shared:1 - {kind} a rw\n")
+
+    return mount
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        ANONYMOUS,
+        f"/containers/storage/volumes/{'0a' * 32}/_data",
+        f"/var/lib/containerd/io.containerd.grpc.v1.cri/containers/{'1b' * 32}/volumes/{'0a' * 32}",
+        "/var/lib/kubelet/pods/1/volumes/kubernetes.io~empty-dir/data",
+        "/",
+    ],
+    ids=["docker", "podman", "containerd", "empty-dir", "memory"],
+)
+def test_a_database_with_a_temporary_volume_prevents_the_first_start(container, mount_data, source):
+    mount_data(source)
+    container.mount("import/app.yaml", "a: 1")
+    for _ in range(2):
+        assert f"      - nacos-data:{container.home}/data\nvolumes:\n" in container.fail(**MYSQL)
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [{"MYSQL_SERVICE_HOST": "db"}, {"JAVA_OPT": "-Dspring.sql.init.platform=postgresql"}, {"DB_URL_0": "a"}],
+)
+def test_each_way_to_configure_a_database_needs_a_volume(container, mount_data, variables):
+    mount_data(ANONYMOUS)
+    assert "configures a database" in container.fail(**variables)
+
+
+@pytest.mark.parametrize(
+    ("source", "variables"),
+    [
+        ("/var/lib/docker/volumes/shop_nacos-data/_data", MYSQL),
+        ("/home/ann/shop/data", MYSQL),
+        (ANONYMOUS, {"MYSQL_ROOT_PASSWORD": "a"}),
+        (ANONYMOUS, {"SPRING_DATASOURCE_PLATFORM": "", "DB_URL_0": "jdbc:mysql://:3306/"}),
+        (ANONYMOUS, {"MYSQL_SERVICE_HOST": "127.0.0.1", "MYSQL_PORT": "tcp://127.0.0.1:3306"}),
+    ],
+    ids=["named", "bind", "shared-variables", "embedded", "service-link"],
+)
+def test_a_durable_volume_or_the_lack_of_a_database_allows_a_start(container, mount_data, source, variables):
+    mount_data(source)
+    assert "nacos-data" not in container.start(**variables)
+
+
+def test_an_existing_store_starts_with_warnings_about_its_mounts(container, mount_data):
+    mount_data(ANONYMOUS)
+    container.start()
+    container.mount("data/derby-data/service.properties", "a")
+    container.mount("import.zip", EXPORT)
+    output = container.start(**MYSQL)
+    assert all(text in output for text in ("nacos-data:", "derby-data", "import.zip is not imported"))
+
+
+@pytest.mark.parametrize("name", ["derby-data/seg0/c1.dat", "config-data/G/a", "tenant-config-data/dev/G/a"])
+def test_configurations_from_nacos_prevent_the_first_start_until_an_import_succeeds(container, name):
+    container.mount(f"data/{name}", "a")
+    assert "contains data from Nacos" in container.fail()
+    (container.home / "import").mkdir()
+    for _ in range(2):
+        assert "contains data from Nacos" in container.fail()
+    container.mount("import/app.yaml", "a: 1")
+    for _ in range(2):
+        assert "data from Nacos" not in container.start()
+
+
+@pytest.mark.parametrize("name", ["import.zip", "Import.SQL", "import-dev.zip", "imports"])
+def test_a_misnamed_import_prevents_the_first_start(container, name):
+    container.mount(name, EXPORT)
+    assert f"{container.home / name} is not imported" in container.fail()
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"2025.zip": EXPORT, "2026.ZIP": EXPORT | {"G/app.yaml": "a: 2"}},
+        {"2025.zip": EXPORT, "2026/.metadata.yml": "metadata: []", "2026/G/app.yaml": "a: 2"},
+        {"2025/.meta.yml": "", "2025/G/app.yaml": "a: 1", "2026/.meta.yml": "", "2026/G/app.yaml": "a: 2"},
+        {"2025.sql": DUMP, "2026.sql": SCHEMA + insert("app.yaml", "a: 2")},
+    ],
+    ids=["zips", "zip-and-folder", "folders", "dumps"],
+)
+def test_conflicting_exports_are_named_and_neither_is_imported(container, files):
+    for name, content in files.items():
+        container.mount(f"import/{name}", content)
+    output = container.fail()
+    assert ("import/2025" in output, "import/2026" in output, "Keep only one" in output) == (True,) * 3
+    next(container.home.glob("import/2025*")).rename(container.home / "old")
+    container.start()
+    assert container.request("GET", "/configs/app.yaml?group=G") == (200, "a: 2")
+
+
+def test_a_zip_inside_an_unpacked_export_is_named(container):
+    for name, content in (EXPORT | {"2026.zip": EXPORT | {"G/app.yaml": "a: 2"}}).items():
+        container.mount(f"import/{name}", content)
+    assert "2026.zip" in container.fail()
+
+
+def test_exports_that_agree_are_all_imported(container):
+    container.mount("import/a.zip", EXPORT)
+    container.mount("import/b.zip", EXPORT | {"G/more": "a"})
+    container.start()
+    assert container.list_configs() == ["G/app.yaml", "G/more", "G/query.sql"]
+
+
+def test_every_page_that_replaces_a_database_names_the_volume():
     for page in ("README.md", "README.zh-CN.md", "docs/guides/containers.md"):
         assert "nacos-data:/home/nacos/data" in (EXAMPLE.parents[2] / page).read_text()
 
@@ -461,18 +580,17 @@ def test_an_invalid_or_unsupported_variable_prevents_startup(container, variable
     assert not (container.home / "data").exists()
 
 
-def test_each_ignored_data_source_causes_one_warning_that_explains_how_to_import_it(container):
-    for name in ("conf/application.properties", "data/derby-data/service.properties", "data/protocol/raft"):
-        container.mount(name, "a")
+def test_an_ignored_database_and_the_instances_of_nacos_each_cause_a_warning(container):
+    container.mount("data/protocol/raft", "a")
     database = {
         "SPRING_DATASOURCE_PLATFORM": "mysql",
         "MYSQL_SERVICE_HOST": "db",
         "MYSQL_SERVICE_PASSWORD": "hunter2",
     }
     output = container.start(**database)
-    variables, properties, data = (line for line in output.splitlines() if f"{container.home}/import" in line)
+    (variables,) = (line for line in output.splitlines() if f"{container.home}/import" in line)
     assert all(name in variables for name in database)
-    assert ("application.properties" in properties, "data from Nacos" in data) == (True, True)
+    assert "persistent instances" in output
     assert "hunter2" not in output
 
 
@@ -515,9 +633,49 @@ def test_each_property_is_honored_or_named(container, source):
     assert [container.log_in(password, prefix="/a/b") for password in ("nacos", "wrong")] == [200, 403]
 
 
-def test_a_login_switch_in_a_file_is_named_if_there_is_no_password(container):
-    container.mount("conf/application.properties", "nacos.core.auth.enabled=true")
-    assert f"they stay off until you set {PASSWORD}" in container.start()
+PROPERTIES = "conf/application.properties"
+
+
+@pytest.mark.parametrize(
+    ("files", "variables"),
+    [
+        ({PROPERTIES: "nacos.core.auth.enabled=true"}, {}),
+        ({PROPERTIES: "\ufeffnacos.core.auth.admin.enabled : \\\r\n  TRUE\r\n"}, {}),
+        ({PROPERTIES: "# a\rnacos.core.auth.console.enabled on\r".encode("utf-16")}, {}),
+        ({PROPERTIES: "secure=${A:${B:true}}\nnacos.core.auth.enabled=${secure}"}, {}),
+        ({"init.d/custom.properties": "nacos.core.auth.enabled=true"}, {}),
+        ({"conf/application.yml": "nacos:\n  core.auth:\n    enabled: yes"}, {}),
+        (
+            {
+                PROPERTIES: "spring.profiles.active=a",
+                "conf/application-a.yaml": "nacos.core.auth.enabled: on",
+            },
+            {},
+        ),
+        ({"a.properties": "nacos.core.auth.enabled=true"}, {"SPRING_CONFIG_LOCATION": "file:./a.properties"}),
+        ({}, {"NACOS_AUTH_ADMIN_ENABLE": "true", "NACOS_AUTH_ENABLE": "false"}),
+        ({}, {"NACOS_AUTH_CONSOLE_ENABLE": "True"}),
+        ({}, {"JAVA_OPT": "-Dnacos.core.auth.admin.enabled=true"}),
+        ({}, {"SPRING_APPLICATION_JSON": '{"nacos":{"core.auth.enabled":true}}'}),
+    ],
+)
+def test_every_login_switch_enforces_logins_or_prevents_startup(container, files, variables):
+    for name, content in files.items():
+        container.mount(name, content)
+    assert "requires logins" in container.fail(**variables)
+    container.start(**variables, **{PASSWORD: "nacos"})
+    assert container.request("GET", "/services")[0] == 401
+
+
+def test_a_login_switch_in_the_command_needs_a_password(process):
+    assert "in the command requires logins" in process.fail("--nacos.core.auth.enabled=true")
+
+
+@pytest.mark.parametrize("name", [PROPERTIES, "conf/application.yml"])
+def test_a_settings_file_with_a_syntax_error_prevents_startup(container, name):
+    container.mount(name, 'a: "hunter2\\users')
+    output = container.fail()
+    assert (f"cannot read {name}" in output, "hunter2" in output) == (True, False)
 
 
 @pytest.mark.parametrize("path", ["", "/", "/registry/"])
