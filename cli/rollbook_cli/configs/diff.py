@@ -1,6 +1,6 @@
 """The ``rollbook config diff`` command, and the unified diffs that other commands print.
 
-Terminal output is colored, while a redirected diff of two versions remains a valid patch.
+Terminal output is colored, while a redirected diff of two versions is a valid patch unless it masks a secret.
 """
 
 from __future__ import annotations
@@ -12,12 +12,19 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from rollbook.net.http_client import config_url_path
+from rollbook_cli.configs.changed_lines import reveal_option, reveals_secrets
 from rollbook_cli.configs.content import data_id_argument, fetch_formal_text, read_text_argument
 from rollbook_cli.configs.key_commands import compare_contents, describe_differences, fetch_keyed_content
 from rollbook_cli.connection.namespace_titles import resolve_namespace
 from rollbook_cli.output import exit_codes
 from rollbook_cli.subcommand_base import api_command
-from rollbook_common.configs.text_diff import make_unified_diff, unify_line_ends
+from rollbook_common.configs.formats import select_format
+from rollbook_common.configs.text_diff import (
+    LINE_ENDS_NOTE,
+    make_config_diff,
+    make_unified_diff,
+    unify_line_ends,
+)
 from rollbook_common.program.terminal_output import style
 
 if TYPE_CHECKING:
@@ -27,9 +34,17 @@ _COLORS: Final = {"-": "red", "+": "green", "@": "cyan"}
 _NO_OTHER_CHANGES: Final = "There are no other changes.\n"
 
 
-def format_text_diff(old: bytes, new: bytes, *, old_name: str, new_name: str) -> str:
+def format_text_diff(old: bytes, new: bytes, *, old_name: str, new_name: str, types: tuple[str, str]) -> str:
     """Return a unified diff, or an empty string if the inputs are identical."""
-    return format_diff(make_unified_diff(old, new, old_name=old_name, new_name=new_name).decode())
+    diff = make_config_diff(
+        old, new, old_name=old_name, new_name=new_name, types=types, reveal=reveals_secrets()
+    )
+    return format_diff(diff.decode())
+
+
+def make_reveal_query() -> dict[str, str]:
+    """Always send the parameter, so that a registry that cannot mask a diff rejects the request."""
+    return {"reveal": "true" if reveals_secrets() else "false"}
 
 
 def format_diff(diff: str, *, is_patch: bool = True) -> str:
@@ -38,6 +53,11 @@ def format_diff(diff: str, *, is_patch: bool = True) -> str:
     Lines that differ only in their line endings are omitted, unless the result is redirected and has to be
     a valid patch. On a terminal, the result is also colored.
     """
+    # A masked diff starts with notes, and already ignores line endings.
+    while diff.startswith("# "):
+        note, _, rest = diff.removeprefix("# ").partition("\n")
+        click.echo(note, err=True)
+        diff = rest or _NO_OTHER_CHANGES
     readable = _ignore_line_ends(diff)
     if diff and not readable:
         readable = _NO_OTHER_CHANGES
@@ -54,13 +74,13 @@ def _ignore_line_ends(diff: str) -> str:
     In that case every line differs, so both sides can be reconstructed from the diff itself.
     """
     lines = io.BytesIO(diff.encode().replace(b"\n\\ No newline at end of file\n", b"\n")).readlines()
-    if not diff or not lines[2].startswith(b"@@ -1,") or diff.count("\n@@") > 1:
+    if not diff.startswith("---") or not lines[2].startswith(b"@@ -1,") or diff.count("\n@@") > 1:
         return diff
     sides = (b"".join(line[1:] for line in lines[3:] if line[0] in signs) for signs in (b" -", b" +"))
     old, new, ends = unify_line_ends(*sides)
     if not ends:
         return diff
-    click.echo(f"Note: the line endings change from {ends[0]} to {ends[1]}.", err=True)
+    click.echo(LINE_ENDS_NOTE.format(*ends), err=True)
     old_name, new_name = (line[4:-1].decode() for line in lines[:2])
     return make_unified_diff(old, new, old_name=old_name, new_name=new_name).decode()
 
@@ -95,6 +115,7 @@ def _format_line(line: str) -> str:
     default="",
     help="Rollbook namespace to compare from. Defaults to the value of --namespace.",
 )
+@reveal_option
 async def diff_config(
     api: ApiClient, data_id: str, file: str, from_: str, to: str, from_namespace: str
 ) -> None:
@@ -106,7 +127,7 @@ async def diff_config(
 
     Exits with 0 if there are no differences, 1 if there are differences, and 2 on an error.
 
-    Unlike the console, the command does not mask secrets in the diff.
+    Secrets are masked, and `patch` rejects a diff that contains a mask. To create a patch, use --reveal.
     """
     if file and (from_ or to or from_namespace):
         raise click.UsageError("FILE cannot be combined with --from, --to or --from-namespace")
@@ -114,10 +135,11 @@ async def diff_config(
         if file:
             text = read_text_argument(file)
             present = await fetch_formal_text(api, data_id)
-            diff = format_text_diff(present.text, text, old_name=data_id, new_name=file)
+            types = (select_format(data_id, present.type),) * 2
+            diff = format_text_diff(present.text, text, old_name=data_id, new_name=file, types=types)
         else:
             from_namespace = await resolve_namespace(api, from_namespace)
-            query = {"from": from_, "to": to, "from_namespace": from_namespace}
+            query = {"from": from_, "to": to, "from_namespace": from_namespace, **make_reveal_query()}
             answer = await api.fetch_text(
                 f"{config_url_path(data_id)}/diff", {name: value for name, value in query.items() if value}
             )

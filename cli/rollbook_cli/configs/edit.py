@@ -17,6 +17,7 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import (
     guess_config_type,
 )
+from rollbook_cli.configs.changed_lines import reveal_option
 from rollbook_cli.configs.content import (
     PresentText,
     check_text,
@@ -32,6 +33,7 @@ from rollbook_cli.configs.diff import format_text_diff, print_diff
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.subcommand_base import api_command, handle_interrupts
+from rollbook_common.configs.formats import select_format
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -85,6 +87,7 @@ class EditedFile:
 @data_id_argument
 @click.option("--yes", "-y", is_flag=True, help="Publish the edited content without asking for confirmation.")
 @note_option
+@reveal_option
 async def edit_config(api: ApiClient, data_id: str, *, yes: bool, note: str | None) -> None:
     """Edit a configuration in your editor.
 
@@ -137,6 +140,7 @@ def _ask_to_publish(data_id: str, present: PresentText, text: bytes) -> str:
     except Problem as problem:
         click.echo(problem.detail, err=True)
         return "e" if click.confirm("Reopen the editor?", default=True) else "y"
-    print_diff(format_text_diff(present.text, text, old_name=data_id, new_name="your version"))
+    types = (select_format(data_id, present.type),) * 2
+    print_diff(format_text_diff(present.text, text, old_name=data_id, new_name="your version", types=types))
     warn_of_syntax_error(data_id, text, present.type or guess_config_type(data_id))
     return str(click.prompt("Publish these changes? [y]es, [n]o, [e]dit again", type=_ANSWER, default="n"))

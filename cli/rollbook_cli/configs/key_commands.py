@@ -9,7 +9,7 @@ import click
 
 from rollbook.errors import Problem
 from rollbook.model.configs import make_config_key
-from rollbook_cli.configs.changed_lines import print_changed_lines
+from rollbook_cli.configs.changed_lines import print_changed_lines, reveal_option, reveals_secrets
 from rollbook_cli.configs.content import (
     PresentText,
     check_text,
@@ -70,6 +70,7 @@ print_option = click.option(
 @dry_run_option
 @print_option
 @note_option
+@reveal_option
 async def promote_keys(
     api: ApiClient,
     data_id: str,
@@ -146,6 +147,7 @@ def _choose(comparison: Comparison, key: str, profile: str, names: list[str]) ->
 @dry_run_option
 @print_option
 @note_option
+@reveal_option
 async def set_key(
     api: ApiClient,
     data_id: str,
@@ -209,7 +211,8 @@ def compare_contents(source: KeyedContent, target: KeyedContent, names: list[str
 
 def describe_differences(comparison: Comparison, names: list[str]) -> Iterator[str]:
     """Yield a line for each difference. ``names`` are the names of the source and the target."""
-    for row in map(comparison.show, comparison.differences):
+    for pair in comparison.differences:
+        row = comparison.show(pair, reveal=reveals_secrets())
         key = f"{row.name} (profile {row.profiles})" if row.profiles else row.name
         source, target = row.source or "empty", row.target or "empty"
         if row.change == ADDED:

@@ -7,9 +7,11 @@ import sys
 from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
 from rollbook.model.config_responses import ConfigInfo, Proposal, ProposalInfo, ProposalList
 from rollbook.net.http_client import config_url_path
+from rollbook_cli.configs.changed_lines import reveal_option, reveals_secrets
 from rollbook_cli.configs.content import (
     STANDARD_INPUT,
     data_id_argument,
@@ -17,10 +19,12 @@ from rollbook_cli.configs.content import (
     read_text_argument,
     warn_of_syntax_error,
 )
-from rollbook_cli.configs.diff import format_diff
+from rollbook_cli.configs.diff import format_diff, make_reveal_query
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.output.formats import format_time, output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
+from rollbook_common.configs.formats import select_format
+from rollbook_common.configs.secret_masking import mask_secrets
 from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
@@ -76,7 +80,7 @@ async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: 
             "--etag is required without a terminal, so that only what you reviewed is published; "
             f"`rollbook config proposal show {data_id}` prints it"
         )
-    proposal = await api.fetch_json(proposal_url_path(data_id), Proposal)
+    proposal = await api.fetch_json(proposal_url_path(data_id), Proposal, query=make_reveal_query())
     click.echo(_format_proposal(proposal))
     _warn_reviewer(proposal)
     with handle_interrupts(signal.default_int_handler):
@@ -122,13 +126,18 @@ async def list_proposals(api: ApiClient, output: str, *, all_namespaces: bool) -
 @api_command("show")
 @data_id_argument
 @output_option
+@reveal_option
 async def show_proposal(api: ApiClient, data_id: str, output: str) -> None:
     """Show a proposal's author, note, ETag and diff.
 
-    The diff compares the proposal with the current version. Unlike the console, it does not mask secrets.
+    The diff compares the proposal with the current version. Secrets are masked in every output format.
     """
-    proposal = await api.fetch_json(proposal_url_path(data_id), Proposal)
-    print_result(output, proposal, lambda: _format_proposal(proposal))
+    proposal = await api.fetch_json(proposal_url_path(data_id), Proposal, query=make_reveal_query())
+    shown = proposal
+    if not reveals_secrets():
+        masked = mask_secrets(proposal.content.encode(), select_format(data_id, proposal.type))
+        shown = msgspec.structs.replace(proposal, content=masked.decode())
+    print_result(output, shown, lambda: _format_proposal(proposal))
     _warn_reviewer(proposal)
 
 
@@ -136,6 +145,7 @@ async def show_proposal(api: ApiClient, data_id: str, output: str) -> None:
 @data_id_argument
 @etag_option
 @note_option
+@reveal_option
 async def publish_proposal(api: ApiClient, data_id: str, etag: str | None, note: str | None) -> None:
     """Publish a proposal that you have reviewed.
 

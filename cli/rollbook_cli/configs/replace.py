@@ -12,7 +12,7 @@ from rollbook.model.config_responses import GrayVersions
 from rollbook.model.configs import ConfigKey
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import compile_wildcards
-from rollbook_cli.configs.changed_lines import print_changed_lines
+from rollbook_cli.configs.changed_lines import print_changed_lines, reveal_option
 from rollbook_cli.configs.content import (
     change_after_question,
     fetch_formal_text,
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 )
 @dry_run_option
 @note_option
+@reveal_option
 async def replace_in_configs(
     api: ApiClient,
     old: str,

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from rollbook.model.config_responses import ADDRESS_EVIDENCE, Proposal
+from rollbook_cli.configs.changed_lines import reveal_option
 from rollbook_cli.configs.content import STANDARD_INPUT, data_id_argument, note_option, read_text_argument
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.configs.proposals import etag_option, proposal_url_path, review_proposal
@@ -116,6 +117,7 @@ def _interrupt_on_termination() -> Iterator[None]:
     show_default=True,
     help="Output format of the result. Progress is always written to standard error.",
 )
+@reveal_option
 async def roll_out_config(
     api: ApiClient,
     data_id: str,

@@ -22,6 +22,7 @@ from rollbook.model import ServiceList
 from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_NAMESPACE, format_instance_key
 from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli.admin.namespaces import fetch_namespaces
+from rollbook_cli.configs.changed_lines import reveal_option
 from rollbook_cli.connection.api_client import LONG_POLL_SECONDS, ApiClient
 from rollbook_cli.diagnose.pod_comparison import (
     CatalogInstance,
@@ -108,6 +109,7 @@ async def list_drift(api: ApiClient, output: str) -> None:
 )
 @output_option
 @files_option
+@reveal_option
 async def compare_with_kubernetes(
     api: ApiClient, kubeconfig: str, again_after: float, wait: float, output: str, files: tuple[str, ...]
 ) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rollbook.model.configs import ConfigKey
-from rollbook_cli.configs.content import warn_of_syntax_error
+from rollbook_cli.configs.content import fetch_formal_text, warn_of_syntax_error
 from rollbook_cli.configs.diff import format_text_diff
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.namespace_titles import reject_titles
@@ -31,6 +31,7 @@ from rollbook_cli.output import exit_codes
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.services.traffic_warnings import warn_of_temporary_records
 from rollbook_cli.subcommand_base import api_command
+from rollbook_common.configs.formats import select_format
 from rollbook_common.program.progress import track_progress
 from rollbook_common.program.wording import format_count
 
@@ -149,10 +150,29 @@ async def print_differences(api: ApiClient, files: Sequence[str]) -> bool:
     wanted = read_manifests(files, **api.scope).records
     changes = await plan_changes(api, wanted, frozenset())
     for change in changes:
-        old, new = (
-            b"" if record is None else format_yaml(make_spec(record)).encode()
-            for record in (change.present and change.present.record, change.new)
-        )
-        name = change.identity
-        click.echo(format_text_diff(old, new, old_name=f"{name} in the registry", new_name=name), nl=False)
+        records = (change.present and change.present.record, change.new)
+        specs = [{} if record is None else make_spec(record) for record in records]
+        # Content is compared on its own, because its secrets can be found only in its own format.
+        texts = [spec.pop("text", "") for spec in specs]
+        _print_diff(change.identity, [format_yaml(spec) if spec else "" for spec in specs], ["yaml", "yaml"])
+        types = [await _find_format(api, record, wanted) for record in records]
+        _print_diff(f"{change.identity} (content)", texts, types)
     return bool(changes) or not await check_override_effects(api, wanted.values())
+
+
+def _print_diff(name: str, sides: list[str], types: list[str]) -> None:
+    old, new = (side.encode() for side in sides)
+    diff = format_text_diff(
+        old, new, old_name=f"{name} in the registry", new_name=name, types=(types[0], types[1])
+    )
+    click.echo(diff, nl=False)
+
+
+async def _find_format(api: ApiClient, record: Record | None, wanted: dict[str, Record]) -> str:
+    if isinstance(record, GrayRelease):
+        scope = {"namespace": record.namespace, "group": record.group}
+        regular = wanted.get(f"Configuration/{record.namespace}/{record.group}/{record.data_id}")
+        if not isinstance(regular, Configuration):
+            return select_format(record.data_id, (await fetch_formal_text(api, record.data_id, **scope)).type)
+        record = regular
+    return select_format(record.data_id, record.type) if isinstance(record, Configuration) else "text"

@@ -15,6 +15,7 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import ServiceSettings
 from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.configs.changed_lines import reveal_option
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import describe_namespace
 from rollbook_cli.output import exit_codes
@@ -54,6 +55,7 @@ MAX_DETAILS: Final = 10
     "service", type=resource_type_argument.RESOURCE_NAME, nargs=-1, required=True, metavar="[TYPE] NAME..."
 )
 @output_option
+@reveal_option
 async def describe_services(api: ApiClient, service: tuple[str, ...], output: str) -> None:
     """Show the details of a service or configuration.
 

@@ -92,6 +92,15 @@ def mask_secrets(content: bytes, config_type: str) -> bytes:
     return mask_spans(content, find_secrets(content, config_type))
 
 
+def mask_change(
+    old: bytes, new: bytes, old_type: str, new_type: str, label: bytes = NEW_VALUE
+) -> tuple[bytes, bytes]:
+    """Mask both sides of a change. If the old side has secrets, label those that only the new side has."""
+    secrets = list(find_secrets(old, old_type))
+    known = {old[start:end] for start, end in secrets} or None
+    return mask_spans(old, secrets), mask_spans(new, find_secrets(new, new_type), known=known, label=label)
+
+
 def mask_spans(
     content: bytes, spans: Iterable[Span], *, known: Container[bytes] | None = None, label: bytes = NEW_VALUE
 ) -> bytes:

@@ -13,6 +13,8 @@ import io
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
+from rollbook_common.configs.secret_masking import mask_change
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -20,6 +22,8 @@ CONTEXT_LINES: Final = 3
 MAX_COMPARED_LINES: Final = 100
 """Maximum number of lines in a gap between two matched lines. A larger gap is reported as replaced."""
 MAX_COMPARISONS: Final = 1_000_000
+LINE_ENDS_NOTE: Final = "Note: the line endings change from {} to {}."
+MASKED_NOTE: Final = b"# Note: secrets are masked. To show them or create a patch, use --reveal.\n"
 
 
 def make_unified_diff(old: bytes, new: bytes, *, old_name: str, new_name: str) -> bytes:
@@ -35,6 +39,49 @@ def make_unified_diff(old: bytes, new: bytes, *, old_name: str, new_name: str) -
             _write_lines(diff, b" " if tag == "equal" else b"-", matcher.old[a_start:a_end])
             if tag != "equal":
                 _write_lines(diff, b"+", matcher.new[b_start:b_end])
+    return bytes(diff)
+
+
+def make_config_diff(
+    old: bytes, new: bytes, *, old_name: str, new_name: str, types: tuple[str, str], reveal: bool
+) -> bytes:
+    """Return a unified diff of two configurations in the formats ``types``, masked unless ``reveal`` is set.
+
+    A diff that shows no secret is an ordinary patch. Otherwise, it starts with `MASKED_NOTE`, and its hunk
+    headers are invalid on purpose, so that ``patch`` cannot write a mask into a configuration.
+    """
+    patch = make_unified_diff(old, new, old_name=old_name, new_name=new_name)
+    if reveal or not patch:
+        return patch
+    masked = mask_change(old, new, *types)
+    if masked == (old, new) or _mask_diff(patch, old, *masked) == _mask_diff(patch, old, old, new):
+        return patch
+    note = MASKED_NOTE
+    old, new, ends = unify_line_ends(old, new)
+    if ends:
+        note += f"# {LINE_ENDS_NOTE.format(*ends)}\n".encode()
+        patch = make_unified_diff(old, new, old_name=old_name, new_name=new_name)
+        masked = mask_change(old, new, *types)
+    return note + _mask_diff(patch, old, *masked)
+
+
+def _mask_diff(patch: bytes, old: bytes, masked_old: bytes, masked_new: bytes) -> bytes:
+    """Replace each line of a patch with its masked form, so that a changed secret remains a change."""
+    real, before, after = (side.split(b"\n") for side in (old, masked_old, masked_new))
+    lines = io.BytesIO(patch)
+    diff, a, b = bytearray(lines.readline() + lines.readline()), 0, 0
+    for line in lines:
+        sign = line[:1]
+        if sign == b"@":
+            a, b = (abs(int(part.partition(b",")[0])) - 1 for part in line.split()[1:3])
+            diff += line.replace(b"@@ -", b"@@ masked -")
+        elif sign == b"\\":
+            diff += line
+        else:
+            # An unchanged line can be part of a secret on only one side.
+            shows_old = sign == b"-" or (sign == b" " and before[a].rstrip() != real[a].rstrip())
+            diff += sign + (before[a] if shows_old else after[b]) + b"\n"
+            a, b = a + (sign != b"+"), b + (sign != b"-")
     return bytes(diff)
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from rollbook.model.config_responses import Proposal, ProposalInfo
+from rollbook_common.configs.formats import select_format
 from rollbook_registry.configs.core.proposal_rules import compute_proposal_etag, make_no_proposal_error
 from rollbook_registry.configs.core.records import FORMAL, PROPOSAL, VersionKey
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
@@ -59,13 +60,13 @@ class ProposalReader:
             current_version=0 if formal is None or formal.is_deleted else formal.version,
         )
 
-    async def describe(self, key: ConfigKey, viewer: ClientIdentity) -> Proposal:
+    async def describe(self, key: ConfigKey, viewer: ClientIdentity, *, reveal: bool) -> Proposal:
         """Return a proposal with its diff and ETag. The caller must have authorized reading ``key``.
 
         Raises:
             Problem: 404 ``not_found``, 429 ``limit_reached``, or 503 ``store_unavailable``.
         """
-        from rollbook_common.configs.text_diff import make_unified_diff  # noqa: PLC0415  # difflib is rarely needed
+        from rollbook_common.configs.text_diff import make_config_diff  # noqa: PLC0415  # difflib is rarely needed
 
         async with self._diffs.take_turn():
             # Read everything without yielding, so that the ETag describes exactly the two sides of the diff.
@@ -76,13 +77,16 @@ class ProposalReader:
             info = self.summarize(key, proposal.record, viewer)
             etag = compute_proposal_etag(self._catalog, key)
             old = formal.content if formal is not None else b""
+            config_type = select_format(key.data_id, info.type)
             diff = await run_by_size(
                 len(old) + len(proposal.content),
-                make_unified_diff,
+                make_config_diff,
                 old,
                 proposal.content,
                 old_name=f"{key}\tversion {info.current_version}" if formal is not None else "/dev/null",
                 new_name=f"{key}\tproposal",
+                types=(config_type, config_type),
+                reveal=reveal,
             )
         return Proposal(
             **msgspec.structs.asdict(info),

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from markupsafe import Markup, escape
 
-from rollbook_common.configs.secret_masking import find_secrets, mask_secrets, mask_spans
+from rollbook_common.configs.secret_masking import mask_change, mask_secrets
 from rollbook_common.configs.text_diff import make_unified_diff, match_lines, unify_line_ends
 from rollbook_registry.console.text.highlighting import highlight_lines
 from rollbook_registry.console.text.line_changes import Span, count_equal, find_changes, mark_spans
@@ -88,13 +88,10 @@ def compare_texts(
     diff = make_unified_diff(old, new, old_name="old", new_name="new")
     lines = list(_number_diff_lines(diff))
     old_type = old_type or config_type
-    old_secrets = list(find_secrets(old, old_type))
-    known = {old[start:end] for start, end in old_secrets} or None
-    masked = mask_spans(old, old_secrets)
-    before = _show_side(old, masked, old_type, {line.old for line in lines}, reveal=reveal)
     label = b" " + gettext("(new value)").encode()
-    masked = mask_spans(new, find_secrets(new, config_type), known=known, label=label)
-    after = _show_side(new, masked, config_type, {line.new for line in lines}, reveal=reveal)
+    masked_old, masked_new = mask_change(old, new, old_type, config_type, label)
+    before = _show_side(old, masked_old, old_type, {line.old for line in lines}, reveal=reveal)
+    after = _show_side(new, masked_new, config_type, {line.new for line in lines}, reveal=reveal)
     for n, line in enumerate(lines):
         # An unchanged line can be part of a secret on only one side.
         if sides := [side for side in (before.get(line.old), after.get(line.new)) if side is not None]:

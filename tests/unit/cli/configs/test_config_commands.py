@@ -254,7 +254,9 @@ async def test_all_configurations_are_listed(registry, run):
 
 def test_invisible_differences_are_visible_on_terminals(monkeypatch):
     monkeypatch.setattr("sys.stdout.isatty", lambda: True, raising=False)
-    diff = unstyle(format_text_diff(b"a\n", "\ufeffa\r\n".encode(), old_name="x", new_name="y"))
+    diff = unstyle(
+        format_text_diff(b"a\n", "\ufeffa\r\n".encode(), old_name="x", new_name="y", types=("text", "text"))
+    )
     assert sanitize(diff).endswith("-a\n+<FEFF>a<0D>\n")
 
 

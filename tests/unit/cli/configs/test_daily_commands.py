@@ -44,6 +44,7 @@ async def test_diff_lists_missing_keys_and_mentions_line_endings(run, registry):
         "config", "diff", "orders.yaml", "-n", PROD, "--from-namespace", "title:test", status=1
     )
     assert result.stderr.splitlines() == [
+        "Note: secrets are masked. To show them or create a patch, use --reveal.",
         "Note: the line endings change from CRLF to LF.",
         f"Key only in {TEST}: spring.redis.timeout is 3s",
     ]

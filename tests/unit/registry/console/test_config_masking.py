@@ -13,7 +13,6 @@ from rollbook_common.configs import secret_masking as masking
 from rollbook_common.configs.secret_masking import MASK, mask_secrets
 from rollbook_registry.console.text import highlighting
 from rollbook_registry.console.text.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
-from rollbook_registry.console.views import config_text
 from rollbook_registry.console.views.config_text import compare_texts
 
 # Each secret contains "S3". The word "visible" must survive.
@@ -138,8 +137,7 @@ def test_a_diff_shows_which_masked_value_changed():
 
 def test_a_diff_scans_each_side_for_secrets_once(monkeypatch):
     scan = Mock(wraps=masking.find_secrets)
-    for module in (masking, config_text):
-        monkeypatch.setattr(module, "find_secrets", scan)
+    monkeypatch.setattr(masking, "find_secrets", scan)
     compare_texts(b"password: a", b"password: b", "yaml")
     assert [call.args[0] for call in scan.call_args_list] == [b"password: a", b"password: b"]
 

@@ -28,11 +28,13 @@ from rollbook.model.identifiers import (
     check_data_id,
     check_namespace,
 )
+from rollbook_common.configs.formats import select_format
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     DATA_ID,
     KEY_PARAMETERS,
     NOTE,
     READ_ERRORS,
+    REVEAL,
     TEXT_BODY,
     TEXT_RESPONSE,
     WRITE_ERRORS,
@@ -221,7 +223,7 @@ class ConfigVersionsApi:
                 "/configs/{dataId}/diff",
                 operation_id="config_diff",
                 handler=self.get_diff,
-                parameters=(*KEY_PARAMETERS, FROM, TO, FROM_NAMESPACE, FROM_GROUP, FROM_DATA_ID),
+                parameters=(*KEY_PARAMETERS, FROM, TO, FROM_NAMESPACE, FROM_GROUP, FROM_DATA_ID, REVEAL),
                 responses=(
                     ResponseSpec(
                         200,
@@ -355,16 +357,21 @@ class ConfigVersionsApi:
             values[FROM_DATA_ID] or key.data_id,
         )
         await self._authorize_reader(request, key, other)
-        from rollbook_common.configs.text_diff import make_unified_diff  # noqa: PLC0415  # difflib is rarely needed
+        from rollbook_common.configs.text_diff import make_config_diff  # noqa: PLC0415  # difflib is rarely needed
 
         async with self._diffs.take_turn():
             old, new = await self.find_sides(other, values[FROM], key, values[TO])
             difference = await run_in_worker(
-                make_unified_diff,
+                make_config_diff,
                 old.content,
                 new.content,
                 old_name=_name_side(old),
                 new_name=_name_side(new),
+                types=(
+                    select_format(other.data_id, old.record.type),
+                    select_format(key.data_id, new.record.type),
+                ),
+                reveal=bool(values[REVEAL]),
             )
         return web.Response(body=difference, content_type=TEXT, charset="utf-8")
 

@@ -183,6 +183,9 @@ MD5: Final[RouteParameter[str | None]] = RouteParameter(
     default=None,
     example="",
 )
+REVEAL: Final = parameters.make_boolean_parameter(
+    "reveal", "Show secrets in the diff. A diff with masked secrets cannot be applied as a patch."
+)
 NOTE: Final = RouteParameter(
     name="note",
     description="A one-line description of the change, which is shown in the history. It is discarded if "

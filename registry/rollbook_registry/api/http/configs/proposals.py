@@ -13,6 +13,7 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     KEY_PARAMETERS,
     NOTE,
     READ_ERRORS,
+    REVEAL,
     TEXT_BODY,
     WRITE_ERRORS,
     authorize_author,
@@ -68,7 +69,7 @@ class ProposalsApi:
                 path,
                 operation_id="config_proposal",
                 handler=self.get_proposal,
-                parameters=KEY_PARAMETERS,
+                parameters=(*KEY_PARAMETERS, REVEAL),
                 responses=(ResponseSpec(200, "The proposal.", type=Proposal),),
                 extra_error_codes=(*READ_ERRORS, "limit_reached"),
                 requires_read_access=True,
@@ -125,7 +126,7 @@ class ProposalsApi:
         """Get a configuration's pending proposal, with its diff against the current regular version."""
         key = build_config_key(values)
         viewer = await authorize_config_request(self._center, request, key, READ)
-        proposal = await self._center.proposals.describe(key, viewer)
+        proposal = await self._center.proposals.describe(key, viewer, reveal=bool(values[REVEAL]))
         return make_json_response(proposal, headers={"ETag": f'"{proposal.etag}"'})
 
     async def put_proposal(self, request: ApiRequest, values: ParameterValues) -> web.Response:
