@@ -168,17 +168,37 @@ async def _authenticate(saved: SavedContext, password_file: Path | None) -> None
 @click.argument("name", required=False, shell_complete=complete_context_name)
 @click.pass_context
 def log_out(context: click.Context, name: str | None) -> None:
-    """Remove the saved credentials from a context.
+    """Revoke the token of a context, and remove its saved credentials.
 
     NAME defaults to the current context. The context keeps its address, so `rollbook login` can renew it.
 
-    Logging out does not revoke the token. To revoke a user's tokens, change the user's password.
+    Your other logins remain valid, and so does the content of a --token-file. If the token cannot be revoked,
+    the command keeps it so that you can try again, and exits with 1.
     """
     name = name or collect_global_options(context)["context_name"] or _get_current_name()
+    saved = read_contexts().find(name)
+    try:
+        if saved.token:
+            asyncio.run(_revoke_token(saved))
+    except click.ClickException as error:
+        raise click.ClickException(
+            f"you are still logged in, because the token was not revoked: {error.message}\n"
+            f"To discard the token without revoking it, run `rollbook context delete {name}`."
+        ) from None
     with edit_contexts() as contexts:
         saved = contexts.find(name)
         saved.token = saved.token_file = ""
     click.echo(f"Logged out of context {name}")
+
+
+async def _revoke_token(saved: SavedContext) -> None:
+    async with open_http(_make_saved_settings(saved)["tls"]) as http:
+        http.headers[PROBE_HEADER] = "1"  # An expired token does not indicate a misconfigured client.
+        try:
+            await ApiClient(saved.url, http, saved.token).send("POST", "/logout")
+        except RefusedError as error:
+            if error.code not in {"unauthenticated", "token_expired"}:
+                raise
 
 
 class _Identity(msgspec.Struct):
@@ -292,7 +312,10 @@ def set_context(context: click.Context, name: str | None) -> None:
 @click.command("delete")
 @click.argument("name", shell_complete=complete_context_name)
 def delete_context(name: str) -> None:
-    """Delete a context and its credentials."""
+    """Delete a context and its credentials.
+
+    This does not contact the registry. To revoke the context's token, run `rollbook logout` first.
+    """
     with edit_contexts() as contexts:
         contexts.find(name)
         del contexts.contexts[name]

@@ -60,7 +60,10 @@ async def set_user(
     """Create or update a user.
 
     The command prompts for a new password unless you pass --password-file, --administrator or
-    --no-administrator. Changing a password revokes the user's existing tokens.
+    --no-administrator.
+
+    A different password revokes the user's tokens. The same password does not, so a script can set it on
+    every run. To revoke the tokens in that case, run `rollbook user logout`.
     """
     body: dict[str, str | bool] = {} if administrator is None else {"administrator": administrator}
     if password_file is not None or administrator is None:

@@ -155,7 +155,8 @@ class ApiClient(HttpClient):
         """Exchange a password for a token. The native API accepts the tokens that the Nacos API issues."""
         import aiohttp  # noqa: PLC0415  # aiohttp is slow to import
 
-        form = urlencode({"username": username, "password": password}, errors="replace").encode()
+        fields = {"username": username, "password": password, "rollbookSession": "true"}
+        form = urlencode(fields, errors="replace").encode()
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         request = HttpRequest("POST", self._base, "/nacos/v1/auth/login", {}, headers, form)
         try:

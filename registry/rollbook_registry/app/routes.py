@@ -65,7 +65,7 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
             parts.settings.privileged_accounts,
         ).routes(),
         *UsersApi(parts.logins.users, parts.roles).routes(),
-        *UserSessionsApi(parts.user_sessions).routes(),
+        *UserSessionsApi(parts.user_sessions, parts.logins).routes(),
         *ConfigsApi(parts.configs, parts.long_polls).routes(),
         *ConfigSearchApi(parts.configs).routes(),
         *ConfigVersionsApi(parts.configs).routes(),

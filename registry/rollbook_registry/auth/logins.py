@@ -131,8 +131,8 @@ class LoginService:
     async def log_in(self, username: str, password: str, *, peer: str, session: str = "") -> LoginResult:
         """Exchange a password for a token.
 
-        Outside the console, ``token_ttl`` tells the client when to log in again, which can be long before the
-        token expires.
+        Without a ``session``, ``token_ttl`` tells the client when to log in again, which can be long before
+        the token expires.
 
         While logins are optional, a correct password still yields a real token. The client therefore keeps
         working at the moment when logins become required.
@@ -268,7 +268,7 @@ class LoginService:
                 setting="--nacos-auth",
             )
 
-    # --- console sessions --------------------------------------------------------------------------------
+    # --- sessions ----------------------------------------------------------------------------------------
 
     def make_session_id(self) -> str:
         return make_session_id(self._wall(), self._random(8))

@@ -111,7 +111,13 @@ class UserService:
         log.info("user_created", username=username, admin=admin, by=by.name)
 
     async def update_user(
-        self, username: str, *, by: ClientIdentity, password: str | None = None, admin: bool | None = None
+        self,
+        username: str,
+        *,
+        by: ClientIdentity,
+        password: str | None = None,
+        admin: bool | None = None,
+        ends_sessions: bool = False,
     ) -> None:
         if admin is None:
             permissions.check_can_set_password(by, username)
@@ -119,7 +125,9 @@ class UserService:
             permissions.check_can_manage_users(by)
         check_username(username)
         data = None if password is None else password_rules.check_new_password(password, "newPassword")
-        await self._run_user_change(lambda: self._update_user_record(username, data, admin=admin))
+        await self._run_user_change(
+            lambda: self._update_user_record(username, data, admin=admin, ends_sessions=ends_sessions)
+        )
         log.info("user_updated", username=username, password=data is not None, admin=admin, by=by.name)
 
     async def delete_user(self, username: str, *, by: ClientIdentity) -> bool:
@@ -209,7 +217,9 @@ class UserService:
 
         await self._record_service.update_record(UserChange(username, None), create)
 
-    async def _update_user_record(self, username: str, password: bytes | None, *, admin: bool | None) -> None:
+    async def _update_user_record(
+        self, username: str, password: bytes | None, *, admin: bool | None, ends_sessions: bool = False
+    ) -> None:
         known = self._records.users.get(username)
         if known is None:
             raise _make_unknown_user_error(username)
@@ -222,8 +232,9 @@ class UserService:
             if admin is False:
                 self._check_not_last_administrator(username, user)
             is_admin = user.admin if admin is None else admin
-            # Setting the same password again keeps the series, so that tokens remain valid.
-            if renewed is not None and renewed.password != user.password:
+            # Deployment scripts set the same password on every run. Unless the caller asks otherwise, that
+            # keeps the series, so that applications stay connected.
+            if renewed is not None and (ends_sessions or renewed.password != user.password):
                 user = msgspec.structs.replace(user, password=renewed.password, series=renewed.series)
             return UserChange(username, msgspec.structs.replace(user, admin=is_admin))
 

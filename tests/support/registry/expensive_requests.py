@@ -797,6 +797,7 @@ MEASURED_ELSEWHERE = {
     "Logins and passwords have their own limits and tests.": expand(
         "{PUT,DELETE} /users/{username}",
         "DELETE /users/{name}/sessions",
+        "POST /logout",
         "POST /nacos/{v1/auth,v1/auth/users,v3/auth/user}/login",
         "POST /nacos/{v1/auth/users,v3/auth/user}/admin",
         "{POST,PUT,DELETE} /nacos/{v1/auth/users,v3/auth/user}",

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import random
+import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,10 +14,13 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from structlog.testing import capture_logs
+from tests.support.console.html_client import visitor
 from tests.support.network.certificates import Authority
 from tests.support.programs.terminal import TerminalProcess
 from tests.support.registry.logins import CHEAP
 
+from rollbook.errors import Problem
 from rollbook_cli.connection import context_file
 from rollbook_cli.connection.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
@@ -60,6 +64,68 @@ async def test_login_saves_a_private_token_until_logout(cli, secured):
     await log_in(cli)
     await cli("user", "set", "root", "--password-file", "-", input="another password")
     assert "renew it with `rollbook login`" in (await cli("user", "get", status=1)).stderr
+
+
+async def get_status(registry, token):
+    return (await registry.request("GET", "/permissions", token=token))[0]
+
+
+async def test_logout_revokes_only_its_own_token(cli, secured):
+    logins = secured.server.logins
+    await logins.users.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
+    application = (await logins.log_in("ann", PASSWORD, peer="")).access_token
+    for name in ("desktop", "laptop"):
+        await log_in(cli, secured.url, "-u", "ann", "--context", name)
+    desktop, laptop = (saved.token for saved in read_contexts().contexts.values())
+    with capture_logs() as events:
+        await cli("logout")
+    assert [(e["object"], e["result"]) for e in events if e.get("action") == "logout"] == [("ann", "success")]
+    assert not read_contexts().contexts["laptop"].token
+    assert [await get_status(secured, token) for token in (laptop, desktop, application)] == [401, 200, 200]
+
+
+async def test_logout_of_a_console_token_keeps_the_browser_session(cli, secured):
+    async with visitor(secured) as person:
+        await person.open("/console/account")
+        await person.submit("/console/login", username="root", password=PASSWORD)
+        tokens = []
+        for _ in range(2):
+            await person.open("/console/account")
+            await person.submit("/console/account")
+            tokens.append(re.search(r"eyJ[\w.-]+", person.text)[0])
+        await cli("login", secured.url, "--token", tokens[0])
+        await cli("logout")
+        assert [await get_status(secured, token) for token in tokens] == [401, 200]
+        await person.open("/console/account")
+        await person.submit("/console/logout")
+        assert await get_status(secured, tokens[1]) == 401
+
+
+async def test_logout_keeps_a_token_that_it_could_not_revoke(cli, secured, monkeypatch):
+    async def fail(*_):
+        raise Problem("store_unavailable", "the store is unavailable")
+
+    await log_in(cli, secured.url, "-u", "root", "--context", "prod")
+    token = read_contexts().contexts["prod"].token
+    with monkeypatch.context() as patch:
+        patch.setattr(secured.server.logins, "end_session", fail)
+        assert "`rollbook context delete prod`" in (await cli("logout", status=1)).stderr
+    await cli("logout")
+    assert await get_status(secured, token) == 401
+
+
+async def test_logout_rejects_an_application_token_until_it_is_invalid(cli, secured):
+    token = (await secured.server.logins.log_in("root", PASSWORD, peer="")).access_token
+    await cli("login", secured.url, "--token", token)
+    assert "`rollbook user logout`" in (await cli("logout", status=1)).stderr
+    await cli("user", "logout", "root")
+    await cli("logout")
+
+
+async def test_a_script_that_sets_the_same_password_stays_logged_in(cli, secured):
+    await log_in(cli, secured.url, "-u", "root")
+    await cli("user", "set", "root", "--password-file", "-", input=PASSWORD)
+    await cli("user", "get")
 
 
 async def test_user_logout_revokes_tokens_but_keeps_the_password(cli, secured):

@@ -53,6 +53,7 @@ ACTIONS: Final = {
     "PUT /users/{username}": "user.write",
     "DELETE /users/{username}": "user.delete",
     "DELETE /users/{name}/sessions": "user.logout",
+    "POST /logout": "logout",
     "PUT /roles/{role}": "role.write",
     "DELETE /roles/{role}": "role.delete",
     "POST /configs": "config.batch",

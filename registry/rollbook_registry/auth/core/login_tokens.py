@@ -2,8 +2,7 @@
 
 `login_lifetimes` states when a token expires. A token embeds its user's ``series``, which changes with the
 password. Changing a password or deleting a user therefore revokes that user's tokens without the need for a
-revocation list. Only a logout from the console, which ends a single session, is recorded (see
-`logout_records`).
+revocation list. Only a logout, which ends a single session, is recorded (see `logout_records`).
 
 An external identity has no record, so its token lists its roles. Such a token has an issuer of its own, which
 versions without single sign-on reject.

@@ -1,8 +1,11 @@
-"""The record kind that lists the console sessions from which a user or service account has logged out.
+"""The record kind that lists the sessions from which a user or service account has logged out.
 
 A session is valid without being stored, so a logout has to be. A session ID starts with the time of the
 login, which lets the record stay small without a cleanup task: when the list is full, its oldest ID becomes a
 cutoff, and every session that started before that one is treated as ended.
+
+A command-line token from the console has the ID ``SESSION.RANDOM``. It can be revoked on its own, and it also
+ends with its console session.
 
 The record also lists a person's single sign-on logins, so that an administrator can find and end them. Each
 of these sessions gets a higher ID than any in the record, so their order does not depend on the replicas'
@@ -57,11 +60,12 @@ class Logouts(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults
     logins: tuple[RecordedLogin, ...] = ()
 
     def has_ended(self, session: str) -> bool:
-        return session <= self.cutoff or session in self.sessions
+        parent = session.partition(".")[0]
+        return parent <= self.cutoff or parent in self.sessions or session in self.sessions
 
     def with_session(self, session: str) -> Logouts:
         sessions = sorted({*self.sessions, session})
-        cutoff = max((self.cutoff, *sessions[:-MAX_LISTED_SESSIONS]))
+        cutoff = max((self.cutoff, *sessions[:-MAX_LISTED_SESSIONS])).partition(".")[0]
         return msgspec.structs.replace(self, sessions=tuple(sessions[-MAX_LISTED_SESSIONS:]), cutoff=cutoff)
 
     def make_next_session_id(self, now: float, random: bytes) -> str:

@@ -193,7 +193,9 @@ class UserPages:
             ),
             button=gettext("Change password"),
             fields=(_make_password_field(),),
-            make_call=lambda values: _make_call(name, {"password": values.get_raw("password")}),
+            make_call=lambda values: _make_call(
+                name, {"password": values.get_raw("password"), "end_sessions": True}
+            ),
             check_permission=check_permission,
             result=gettext("Password changed for %(name)s.", name=name)
             + (gettext(" Log in with your new password.") if is_own else ""),

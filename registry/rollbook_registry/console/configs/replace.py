@@ -29,8 +29,8 @@ from rollbook_registry.console.framework.action_form import compute_version
 from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.recent_searches import SEARCH_PATH, get_search_text
-from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
+from rollbook_registry.console.framework.recent_searches import get_search_text
+from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, SEARCH_PATH
 from rollbook_registry.console.views.config_text import compare_texts
 
 if TYPE_CHECKING:

@@ -14,13 +14,11 @@ from aiohttp import web
 
 from rollbook.errors import bad_size
 from rollbook_registry.console.framework.forms import read_form
-from rollbook_registry.console.framework.sessions_and_csrf import get_scheme
+from rollbook_registry.console.framework.sessions_and_csrf import SEARCH_COOKIE, SEARCH_PATH, get_scheme
 
 if TYPE_CHECKING:
     from rollbook_registry.console.framework.page_types import PageRequest
 
-SEARCH_PATH: Final = "/console/search"
-_COOKIE: Final = "rollbook-searches"
 _MAX_BYTES: Final = 3000
 
 
@@ -29,18 +27,18 @@ async def start_search(request: PageRequest) -> web.Response:
     if len(text) > _MAX_BYTES:
         raise bad_size("q", f"{len(text)} bytes", f"at most {_MAX_BYTES} bytes after URL encoding")
     # Keep as many complete earlier entries as fit.
-    earlier = request.http.cookies.get(_COOKIE, "")[: _MAX_BYTES - len(text)].rpartition("&")[0]
+    earlier = request.http.cookies.get(SEARCH_COOKIE, "")[: _MAX_BYTES - len(text)].rpartition("&")[0]
     response = web.Response(status=303, headers={"Location": f"{SEARCH_PATH}?id={name}"})
     value, secure = (
         f"{name}={text}&{quote(earlier, safe='%&=/', errors='replace')}&",
         get_scheme(request.http) == "https",
     )
     response.set_cookie(
-        _COOKIE, value, path=SEARCH_PATH, max_age=900, httponly=True, samesite="Lax", secure=secure
+        SEARCH_COOKIE, value, path=SEARCH_PATH, max_age=900, httponly=True, samesite="Lax", secure=secure
     )
     return response
 
 
 def get_search_text(request: PageRequest) -> str:
-    searches = dict(parse_qsl(request.http.cookies.get(_COOKIE, "")))
+    searches = dict(parse_qsl(request.http.cookies.get(SEARCH_COOKIE, "")))
     return request.get_text("q") or searches.get(request.get_text("id"), "")

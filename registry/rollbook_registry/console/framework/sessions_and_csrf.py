@@ -52,6 +52,10 @@ MAX_NOTICE_AGE: Final = 60
 
 COOKIE_PATH: Final = "/console"
 
+SEARCH_PATH: Final = "/console/search"
+SEARCH_COOKIE: Final = "rollbook-searches"
+"""Holds recent search terms, which can be passwords, so it is deleted when a session starts or ends."""
+
 FORM_TOKEN_FIELD: Final = "form_token"  # noqa: S105  # a field name, not a secret
 
 MAX_TOKEN_LENGTH: Final = 3800
@@ -174,7 +178,8 @@ class BrowserSessions:
                 raise Problem(
                     "forbidden", Phrase("log in with a password or single sign-on to create a token")
                 )
-            return await self._logins.issue_token(viewer, ttl=COMMAND_LINE_TOKEN_TTL)
+            session = f"{viewer.login.session}.{secrets.token_hex(8)}"
+            return await self._logins.issue_token(viewer, ttl=COMMAND_LINE_TOKEN_TTL, session=session)
 
     def lacks_users(self) -> bool:
         return self._logins.users.has_no_users()
@@ -215,6 +220,7 @@ class BrowserSessions:
                 )
         response = self.redirect_with_notice(request, COOKIE_PATH, notice)
         response.del_cookie(SESSION_COOKIE, path=COOKIE_PATH)
+        forget_searches(response)
         return response
 
     # --- notices ---------------------------------------------------------------------------------------
@@ -236,6 +242,8 @@ class BrowserSessions:
     def _set_cookie(
         self, request: web.Request, response: web.StreamResponse, name: str, value: str, max_age: float
     ) -> None:
+        if name == SESSION_COOKIE:
+            forget_searches(response)
         response.set_cookie(
             name,
             value,
@@ -295,6 +303,10 @@ class BrowserSessions:
                 ),
                 field=FORM_TOKEN_FIELD,
             )
+
+
+def forget_searches(response: web.StreamResponse) -> None:
+    response.del_cookie(SEARCH_COOKIE, path=SEARCH_PATH)
 
 
 def can_issue_token(viewer: ClientIdentity) -> bool:

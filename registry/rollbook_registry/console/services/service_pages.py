@@ -36,8 +36,9 @@ from rollbook_registry.configs.content_search import ContentSearch
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADER
 from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.recent_searches import SEARCH_PATH, get_search_text, start_search
+from rollbook_registry.console.framework.recent_searches import get_search_text, start_search
 from rollbook_registry.console.framework.rendering import format_address, format_namespace, make_service_url
+from rollbook_registry.console.framework.sessions_and_csrf import SEARCH_PATH
 from rollbook_registry.console.text.translation import translate
 from rollbook_registry.console.views.incidents import Incident, group_incidents
 from rollbook_registry.console.views.instance import build_instance_view

@@ -82,7 +82,9 @@ def trail():
 
 @pytest.fixture
 async def registry(start):
-    registry = await start_with_users(lambda **more: start(nacos_grpc=True, grpc_port=0, **more))
+    registry = await start_with_users(
+        lambda **more: start(nacos_grpc=True, grpc_port=0, service_roles=False, **more)
+    )
     registry.root, registry.ann = [
         (await registry.server.logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
         for name in ("root", "ann")
@@ -145,6 +147,7 @@ NATIVE_WRITES = [
 async def test_every_native_write_route_is_audited(registry, trail):
     tested = {line.partition("?")[0].replace("beta", "{gray}") for line, *_ in NATIVE_WRITES}
     writes = {f"{r.method} {r.path}" for r in registry.server.routes() if r.method != "GET"}
+    tested.add("POST /logout")  # It revokes the caller's token, so the tests of `rollbook logout` cover it.
     assert writes - tested == {f"PUT {INSTANCE_PATH}/beat", "POST /quotas/check", "POST /config-rollouts"}
     # Only the operator can update a rollout, so its tests cover the successful requests.
     assert await send(registry, "POST /config-rollouts", {}, registry.root) == 403

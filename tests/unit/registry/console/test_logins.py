@@ -35,7 +35,7 @@ async def add_users(registry):
 
 @pytest.fixture
 async def registry(start):
-    registry = await start(auth="users")
+    registry = await start(auth="users", service_roles=False)
     await add_users(registry)
     return registry
 
@@ -199,11 +199,45 @@ async def test_logout_revokes_the_cookie_of_a_service_account(start):
             revoked.append(await log_out(person))
 
 
+async def test_search_terms_do_not_outlive_the_session(registry, person):
+    async def log_in_and_search():
+        await person.open("/console/login")
+        await person.submit("/console/login", username="ann", password=PASSWORD)
+        assert "rollbook-searches" not in cookies(person)
+        await person.submit("/console/search", q="hunter2")
+        assert "hunter2" in cookies(person)["rollbook-searches"].value
+
+    await log_in_and_search()
+    await person.open("/console/account")
+    await person.submit("/console/logout")
+    assert "rollbook-searches" not in cookies(person)
+
+    await log_in_and_search()
+    person.http.cookie_jar.clear(lambda cookie: cookie.key == "rollbook-login")  # the cookie expires
+    await log_in_and_search()
+
+    await registry.server.logins.users.update_user("ann", by=UNRESTRICTED_CLIENT, password="another password")
+    await person.open("/console/account")
+    assert "rollbook-searches" not in cookies(person)
+
+
+async def test_the_password_form_ends_all_sessions_even_with_the_same_password(registry, person):
+    logins = registry.server.logins
+    token = (await logins.log_in("ann", PASSWORD, peer="")).access_token
+    await person.open("/console/users/ann/password")
+    await person.submit("/console/login", username="root", password=PASSWORD)
+    assert "will be logged out everywhere" in person.text
+    await person.submit(password=PASSWORD)
+    with pytest.raises(Problem, match="log in again"):
+        logins.verify_token(token)
+    await logins.log_in("ann", PASSWORD, peer="")
+
+
 async def test_users_change_their_own_password(registry, person):
     await person.log_in("ann", PASSWORD)
     await person.open("/console/users/ann/password")
     assert "another one" not in await person.submit(password="another one", step="preview")
-    assert """-d '{"password":"'"$PASSWORD"'"}'""" in html.unescape(person.text)
+    assert """-d '{"password":"'"$PASSWORD"'","end_sessions":true}'""" in html.unescape(person.text)
     await person.submit(password="another one", step=None)
     assert "Password changed for ann. Log in with your new password." in person.text
     await person.log_in("ann", "another one")

@@ -1,23 +1,26 @@
-"""The route that ends all sessions of one person."""
+"""The routes that end the caller's session, or all sessions of one person."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from aiohttp import web
+
+from rollbook.errors import Problem
 from rollbook_common.api.responses import EndedSessions
 from rollbook_registry.api.http.declarations import schemas
 from rollbook_registry.api.http.declarations.parameters import make_boolean_parameter
 from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route, RouteParameter
 from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, MAX_EXTERNAL_NAME_LENGTH
 from rollbook_registry.auth.core.user_records import USERNAME_PATTERN
 from rollbook_registry.auth.session_management import ACCEPTED_NAMES, check_person_name
 
 if TYPE_CHECKING:
-    from aiohttp import web
-
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.session_management import SessionService
 
 NAME: Final = RouteParameter(
@@ -39,9 +42,10 @@ FORCE: Final = make_boolean_parameter(
 
 
 class UserSessionsApi:
-    """Serves the route that logs a person out. Handler docstrings are published in ``/openapi.json``."""
+    """Serves the routes that log a person out. Handler docstrings are published in ``/openapi.json``."""
 
-    def __init__(self, sessions: SessionService) -> None:
+    def __init__(self, sessions: SessionService, logins: LoginService) -> None:
+        self._logins = logins
         self._sessions = sessions
 
     def routes(self) -> list[Route]:
@@ -55,8 +59,35 @@ class UserSessionsApi:
                 responses=(ResponseSpec(200, "The person was logged out.", type=EndedSessions),),
                 extra_error_codes=("not_found", "conflict", "store_unavailable"),
                 requires_write_access=True,
-            )
+            ),
+            Route(
+                "POST",
+                "/logout",
+                operation_id="log_out",
+                handler=self.log_out,
+                responses=(ResponseSpec(204, "The token was revoked, or the request had none."),),
+                extra_error_codes=("conflict", "store_unavailable"),
+                requires_write_access=True,
+            ),
         ]
+
+    async def log_out(self, request: ApiRequest, _: ParameterValues) -> web.Response:
+        """Revoke the token of this request.
+
+        The token must come from `rollbook login` or the console. The person's other logins remain valid.
+        """
+        identity = await request.authenticate()
+        get_audited_request().target = identity.name
+        if identity.login.session:
+            await self._logins.end_session(identity.subject, identity.login.session)
+        elif identity.expires:
+            raise Problem(
+                "conflict",
+                "only a token from `rollbook login` or the console can be revoked on its own. An "
+                "administrator can revoke all tokens of a user with `rollbook user logout`",
+                field="Authorization",
+            )
+        return web.Response(status=204)
 
     async def delete_user_sessions(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Log a person out everywhere.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 from aiohttp import web
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, missing_value
 from rollbook.phrases import Phrase
 from rollbook_common.api.responses import UserList, UserShown
 from rollbook_common.program.pacing import paced
@@ -42,9 +42,12 @@ class UserBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     `add_roles` and `remove_roles` change the user's membership in the named roles, and require an
     administrator. If one of the roles does not exist, the response is 404 and nothing changes. The roles are
     updated one at a time, so a request that fails for another reason can be partially applied.
+
+    With `end_sessions`, setting `password` revokes the user's logins even if the password is the same.
     """
 
     password: Annotated[str, msgspec.Meta(extra_json_schema={"minLength": 8})] | None = None
+    end_sessions: bool | msgspec.UnsetType = msgspec.UNSET
     administrator: bool | None = None
     add_roles: _RoleNames | msgspec.UnsetType = msgspec.UNSET
     remove_roles: _RoleNames | msgspec.UnsetType = msgspec.UNSET
@@ -128,17 +131,23 @@ class UsersApi:
         """Create or update a user.
 
         Requires an administrator, except that users can change their own password. Changing a password
-        revokes the user's existing logins.
+        revokes the user's existing logins, but setting the same password again does not.
         """
         username, identity = values[USERNAME], await self._authenticate(request)
         permissions.check_can_set_password(identity, username)
         body = await request.read_json(UserBody)
+        if body.end_sessions and body.password is None:
+            raise missing_value("password", "a password, which end_sessions requires")
         for field in ("add_roles", "remove_roles"):
             if names := getattr(body, field):
                 await self._roles.check_roles_exist(names, field, by=identity)
         if self._users.has_user(username):
             await self._users.update_user(
-                username, by=identity, password=body.password, admin=body.administrator
+                username,
+                by=identity,
+                password=body.password,
+                admin=body.administrator,
+                ends_sessions=bool(body.end_sessions),
             )
         elif body.password is None:
             raise Problem(

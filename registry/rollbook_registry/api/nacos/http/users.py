@@ -43,9 +43,15 @@ class UserHandlers:
             # may still be configured with the password for its old Nacos server.
             login = LoginResult(PLACEHOLDER_TOKEN, POD_LOGIN_TTL, global_admin=False, username=username)
         else:
+            # The CLI asks for a session, which it can end. Applications get none, so that no number of
+            # logouts by the same user can revoke their tokens.
+            wants_session = request.parameters.get_untrimmed("rollbookSession") == "true"
             with translate_login_problems():
                 login = await self._logins.log_in(
-                    username, request.parameters.get_untrimmed("password"), peer=request.client_ip
+                    username,
+                    request.parameters.get_untrimmed("password"),
+                    peer=request.client_ip,
+                    session=self._logins.make_session_id() if wants_session else "",
                 )
         body = {
             "accessToken": login.access_token,
