@@ -28,6 +28,7 @@ from tests.support.nacos.relay_scene import (
 from tests.support.network.ports import free_port
 from tests.support.timeouts import NEVER, TIMEOUT, until
 
+from rollbook.model.configs import ConfigKey
 from rollbook.protocol import GonePod, PodHealth
 from rollbook_common.api.nacos_clients import ConnectionProblem
 from rollbook_common.kubernetes.pod_report_format import (
@@ -39,6 +40,7 @@ from rollbook_common.net import nacos_relay
 from rollbook_registry.auth import revocation
 from rollbook_registry.auth.core.identity import make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleRecord
+from rollbook_registry.configs.core.write_request import Author
 
 pytestmark = pytest.mark.slow
 
@@ -170,6 +172,36 @@ async def test_only_dubbo_publishes_metadata_and_nothing_else(scene, is_dubbo):
         assert not await can_publish(data_id, "dubbo")
     for data_id, group in (("app.yaml", "DEFAULT_GROUP"), ("app.yaml", "20270104"), ("app", "2027")):
         assert not await can_publish(data_id, group)
+
+
+async def test_dubbo_changes_only_its_own_records_and_existing_metadata(scene):
+    await scene.start(variables={"NACOS_DUBBO": "true"}, bridge_account="rollbook/bridge")
+    client, server = await scene.connect(), scene.registry.server
+    grant = Grant(access="write", namespace="shop", group="100002")
+    role = RoleRecord(service_accounts=("shop/publisher",), grants=(grant,))
+    await server.roles.update_role("publisher", lambda _: role, by=ROOT)
+    for creator, group, data_id, content, is_writable in (
+        ("administrator:root", "100001", "pricing.lua", "return 1", False),
+        ("ann", "mapping", "routes", "orders", False),
+        ("ann", "a" * 32, "settings", "{}", False),
+        ("ann", "DEFAULT_GROUP", "prices:202701", "1", False),
+        ("ann", "dubbo", "shop.Notes:::provider", "text", False),
+        ("shop/publisher (publisher-0)", "100002", "pricing.lua", "return 1", False),
+        ("rollbook/bridge", "100003", "pricing.lua", "return 1", False),
+        ("rollbook/bridge", "100003", "greeter", "a", True),
+        ("shop/greeter (greeter-0)", "100004", "pricing.lua", "return 1", True),
+        # Metadata that was imported, or published by a provider outside Kubernetes.
+        ("administrator:root", "mapping", "shop.Greeter", "greeter,web", True),
+        ("ann", "b" * 32, "greeter", '{"app":"greeter","services":{}}', True),
+        ("", "dubbo", "shop.Greeter:::provider:greeter", '{"parameters":{}}', True),
+    ):
+        key = ConfigKey("shop", group, data_id)
+        await server.configs.writer.publish(key, content.encode(), author=Author(creator))
+        for kind, more in (("Publish", {"additionMap": {"tag": "a"}}), ("Publish", {}), ("Remove", {})):
+            body = await ask_about_config(
+                client, f"Config{kind}Request", data_id, group, content=f"{content} ", **more
+            )
+            assert body["errorCode"] == (0 if is_writable else 403), (key, kind)
 
 
 async def test_the_pods_role_withdraws_access_to_dubbo_metadata(scene):

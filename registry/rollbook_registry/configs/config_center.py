@@ -102,12 +102,13 @@ class ConfigCenter:
         metrics: CollectorRegistry | None = None,
     ) -> None:
         self.enabled = settings.configs
+        self.catalog = ConfigCatalog()
         self.access = ConfigAccess(
             settings,
             check_records_known=record_service.check_records_known,
             check_dubbo_quota=lambda key: _check_dubbo_quota(self.catalog, settings, key),
+            list_versions=self.catalog.list_creators_and_content,
         )
-        self.catalog = ConfigCatalog()
         self.subscriptions = ConfigSubscriptions(
             self.catalog,
             can_read=self.access.can_read,

@@ -11,7 +11,7 @@ from rollbook.errors import Problem
 from rollbook_common.api.failures import UNKNOWN_MANAGER, FailureReport
 from rollbook_common.api.timeline import CONFIG, PODS_FAILING, Suspect, Suspects
 from rollbook_common.program.pacing import paced, run_paced
-from rollbook_registry.auth.core.config_access import is_dubbo_metadata
+from rollbook_registry.auth.core.config_access import is_dubbo_interface, is_dubbo_metadata
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
 from rollbook_registry.discovery.outage_detection import is_available
 from rollbook_registry.incidents.core.failing_services import Cascades, find_failing_services
@@ -177,9 +177,7 @@ class SuspectFinder:
         periods |= dict.fromkeys(used, (0.0, math.inf))
         suspects = []
         async for key, reached in paced(periods.items()):
-            # Dubbo providers publish their metadata automatically at startup, including providers on laptops.
-            # Nobody has changed anything in that case, so there is nothing to roll back.
-            if not is_dubbo_metadata(key) and self._configs.access.can_read(viewer, key):
+            if self._configs.access.can_read(viewer, key):
                 with contextlib.suppress(Problem):  # The records may be being reloaded.
                     suspects += self._check_config(viewer, key, times, reached)[:1]
         return suspects
@@ -188,6 +186,11 @@ class SuspectFinder:
         self, viewer: ClientIdentity, key: ConfigKey, times: FailureTimes, reached: tuple[float, float]
     ) -> list[Suspect]:
         """Return the suspects among the regular version and the gray releases, most likely first."""
+        # Dubbo providers publish their metadata automatically at startup, including providers on laptops.
+        # Nobody has changed anything in that case, so there is nothing to roll back.
+        versions = self._configs.catalog.list_creators_and_content(key)
+        if is_dubbo_interface(key) or any(is_dubbo_metadata(key, content) for _, content in versions):
+            return []
         found = [
             self._check_variant(viewer, VersionKey(key, gray), record, times, reached)
             for gray, record in self._configs.catalog.list_records(key)

@@ -23,7 +23,7 @@ from rollbook_registry.auth.core.grant_evaluation import (
     MissingGrant,
     RoleBasedAccess,
 )
-from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role, format_author
 from rollbook_registry.auth.core.role_records import PROPOSE, READ, WRITE, Grant
 
 if TYPE_CHECKING:
@@ -46,6 +46,11 @@ Routing rules in the same group have at most two colons, and end with the kind o
 _DUBBO_GO_REVISION: Final = re.compile(r"[0-9]{6,15}")
 """Matches a revision of dubbo-go, which is a sum of checksums. It is also used as a group."""
 _FILE_NAME: Final = re.compile(r".*\.(ya?ml|properties|json|xml|toml|txt|conf)", re.IGNORECASE | re.DOTALL)
+_EXTENSION: Final = re.compile(r"\.[a-z][a-z0-9]*$")
+_INTERFACE_NAME: Final = re.compile(r"(?:\w+\.)*[A-Z][\w$]*")
+_APPLICATION_NAMES: Final = re.compile(rb"[\w.,\s-]+")
+_POD_AUTHOR: Final = re.compile(r"[^:/]+/\S+ \(\S*\)")
+"""Matches the author that the Nacos API stores for a pod, such as ``shop/default (orders-0)``."""
 
 
 def is_dubbo_revision(group: str, data_id: str) -> bool:
@@ -54,10 +59,25 @@ def is_dubbo_revision(group: str, data_id: str) -> bool:
     return bool(is_from_go or _DUBBO_REVISION.fullmatch(group))
 
 
-def is_dubbo_metadata(key: ConfigKey) -> bool:
+def has_dubbo_name(key: ConfigKey) -> bool:
     """Return whether a configuration has one of the names that Dubbo generates."""
     is_definition = _DUBBO_DEFINITION.fullmatch(key.data_id) is not None
     return is_definition or key.group == "mapping" or is_dubbo_revision(key.group, key.data_id)
+
+
+def is_dubbo_interface(key: ConfigKey) -> bool:
+    """Return whether the data ID is that of an interface definition, which names a provider or consumer."""
+    match = _DUBBO_DEFINITION.fullmatch(key.data_id)
+    return match is not None and match[1] is not None
+
+
+def is_dubbo_metadata(key: ConfigKey, content: bytes) -> bool:
+    """Return whether both the name and the content have Dubbo's format. People can choose such names too."""
+    if not has_dubbo_name(key) or _FILE_NAME.fullmatch(key.data_id):
+        return False
+    if key.group == "mapping":
+        return bool(_INTERFACE_NAME.fullmatch(key.data_id) and _APPLICATION_NAMES.fullmatch(content))
+    return content.startswith(b"{") and (is_dubbo_interface(key) or b'"services"' in content)
 
 
 class ConfigAccess(RoleBasedAccess[ConfigKey]):
@@ -69,15 +89,19 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
         *,
         check_records_known: Callable[[], None] = lambda: None,
         check_dubbo_quota: Callable[[ConfigKey], None] = lambda _: None,
+        list_versions: Callable[[ConfigKey], Iterable[tuple[str, bytes]]] = lambda _: (),
     ) -> None:
         """Set up the rules.
 
         Args:
             check_records_known: Raises `Problem` until the roles have been loaded.
             check_dubbo_quota: Raises `Problem` if Dubbo metadata has used up its share of the storage limits.
+            list_versions: Returns the creator and content of the regular version and of each gray release.
         """
         super().__init__(settings, check_records_known)
         self._check_dubbo_quota = check_dubbo_quota
+        self._list_versions = list_versions
+        self._bridge_account = settings.bridge_account
         self._anonymous_access = settings.anonymous_configs
         self._namespace_rules = settings.namespace_rules
         self._bridge_namespaces = settings.bridge_config_namespaces
@@ -85,15 +109,30 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
     def check_access(self, identity: ClientIdentity, key: ConfigKey, access: str) -> None:
         if self.can_access(identity, key, access):
             return
-        if not self._is_own_dubbo_metadata(identity, key):
+        if not self._has_dubbo_access(identity, key):
             self._refuse(identity, access, str(key), key)
         # A `pods` role would revoke this default access, so fail until the roles have been loaded.
         self._check_records_known()
-        if access != READ:
-            self._check_dubbo_quota(key)
+        if access == READ:
+            return
+        if not all(self._was_created_by_dubbo(key, *version) for version in self._list_versions(key)):
+            self._refuse(identity, access, str(key), key)
+        self._check_dubbo_quota(key)
 
-    def _is_own_dubbo_metadata(self, identity: ClientIdentity, key: ConfigKey) -> bool:
-        """Return whether the default access of a Dubbo pod covers this configuration.
+    def _was_created_by_dubbo(self, key: ConfigKey, creator: str, content: bytes) -> bool:
+        # Metadata also comes from imports and from providers outside Kubernetes. A pod that provides the same
+        # interface must be able to add its application to such a mapping, or consumers would not find it.
+        if is_dubbo_metadata(key, content):
+            return True
+        if self._bridge_account and format_author(creator) == self._bridge_account:
+            # The bridge also copies ordinary files, which become writable at the end of a migration.
+            return not _EXTENSION.search(key.data_id)
+        # A pod that has no role for this name can have created it only with Dubbo's default access.
+        is_pod = _POD_AUTHOR.fullmatch(creator) is not None
+        return is_pod and not self.can_access(ClientIdentity(Role.POD, creator), key, WRITE)
+
+    def _has_dubbo_access(self, identity: ClientIdentity, key: ConfigKey) -> bool:
+        """Return whether the default access of a Dubbo pod covers the name of this configuration.
 
         This rule cannot be written as a grant, because the group is a revision hash, and a wildcard pattern
         for it would match every other group too.
@@ -101,7 +140,7 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
         if not identity.runs_dubbo or identity.role is not Role.POD or POD_DEFAULTS_ROLE in self._roles:
             return False
         namespaces = self._default_namespaces(identity.kubernetes_namespace)
-        return is_dubbo_metadata(key) and any(matches_wildcards(each, key.namespace) for each in namespaces)
+        return has_dubbo_name(key) and any(matches_wildcards(each, key.namespace) for each in namespaces)
 
     def check_reads_any(self, identity: ClientIdentity) -> None:
         """Reject a client that has no grants, since an empty result would hide the lack of permission."""
@@ -151,7 +190,8 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
         denial.access, denial.key = access, key
         has_default_access = identity.role is Role.POD and POD_DEFAULTS_ROLE not in self._roles
         if key is not None and has_default_access and self._namespace_rules.rules:
-            denial.is_outside_namespaces = access == READ or (identity.runs_dubbo and is_dubbo_metadata(key))
+            is_default = access == READ or (identity.runs_dubbo and has_dubbo_name(key))
+            denial.is_outside_namespaces = is_default and not self._has_dubbo_access(identity, key)
         raise denial
 
     def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:

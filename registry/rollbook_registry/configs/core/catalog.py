@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook_common.program.pausable_computations import Steps, finish_steps
-from rollbook_registry.auth.core.config_access import is_dubbo_metadata
+from rollbook_registry.auth.core.config_access import has_dubbo_name
 from rollbook_registry.configs.core.gray_release_matching import (
     ANY_CLIENT,
     select_gray_release,
@@ -157,7 +157,7 @@ class ConfigCatalog:
                 self.stored_bytes += len(version.content)
             else:
                 continue
-            if is_dubbo_metadata(change.key.config):
+            if has_dubbo_name(change.key.config):
                 self.dubbo_bytes += self.stored_bytes - size_before
         return self._serve_versions(touched)
 
@@ -178,7 +178,7 @@ class ConfigCatalog:
         return [key for key in changed if key not in self._reloading] if self._reloading else list(changed)
 
     def _count_config(self, config: ConfigKey, difference: int) -> None:
-        if is_dubbo_metadata(config):
+        if has_dubbo_name(config):
             self.dubbo_count += difference
         namespace = config.namespace
         self.counts[namespace] += difference
@@ -282,6 +282,12 @@ class ConfigCatalog:
         return any(version.served is not None for _, version in _list_published(self._configs.get(key, {})))
 
     # --- reading ---------------------------------------------------------------------------------------
+
+    def list_creators_and_content(self, key: ConfigKey) -> list[tuple[str, bytes]]:
+        """Return the creator and content of the regular version and of each gray release."""
+        self._check_readable(key)
+        versions = (version for _, version in _list_published(self._configs.get(key, {})))
+        return [(v.record.created_by, v.content) for v in versions if v.record and not v.record.is_deleted]
 
     def find_config(self, key: ConfigKey, client: ConfigClient = ANY_CLIENT) -> StoredConfig | None:
         """Return the gray release that matches the client, or the regular version if none does.

@@ -62,9 +62,9 @@ async def list_rollouts(registry):
     return sorted(entry["action"] for row in rows for entry in row["entries"])
 
 
-async def read_at_startup(registry, uid, data_id):
+async def read_at_startup(registry, uid, data_id, group="DEFAULT_GROUP"):
     client = ANY_CLIENT._replace(id=f"pod:{uid}", started_at=1.0)
-    await registry.server.configs.read_config(make_config_key(data_id, namespace="prod"), client)
+    await registry.server.configs.read_config(make_config_key(data_id, namespace="prod", group=group), client)
 
 
 async def wait_until_reached(registry, service, count):
@@ -116,6 +116,20 @@ async def test_the_metadata_that_dubbo_publishes_is_not_a_suspect(registry, pods
     for name in names:
         await read_at_startup(registry, uid, name)
     assert await list_suspects(registry) == [("orders.yml", 1)]
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "is_suspect"),
+    [("pricing.lua", "return %s", True), ("orders", '{"services":%s}', False)],
+)
+async def test_the_content_decides_whether_a_name_like_dubbos_is_a_suspect(
+    registry, pods, name, content, is_suspect
+):
+    for version in "12":
+        await put(registry, name, content % version, "group=100001")
+    uid = await pods.run_pod("orders", services=["orders"], state=CRASHING)
+    await read_at_startup(registry, uid, name, group="100001")
+    assert await list_suspects(registry) == ([(name, 1)] if is_suspect else [])
 
 
 @pytest.mark.parametrize("second_image", ["app:2", "app:3"])
