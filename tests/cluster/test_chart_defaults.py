@@ -145,7 +145,8 @@ def describe_tls(found):
 
 def describe_effects(found):
     """Return the settings that the values files document."""
-    flags = rendering.flags_of(found, REGISTRY)
+    # The oldest chart omits --service-roles if it is off, which is the default of that chart's registry.
+    flags = {"--service-roles": "false"} | rendering.flags_of(found, REGISTRY)
     names = ("--auth", "--nacos-auth", "--service-roles", "--kubernetes-namespaces", "--configs")
     names += ("--anonymous-configs", "--max-config-bytes")
     return {

@@ -510,7 +510,7 @@ def test_the_registry_accepts_the_operators_service_account(objects):
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("values-nacos.yaml", ["true", "write", "false", None]),
+        ("values-nacos.yaml", ["true", "write", "false", "false"]),
         ("values-nacos-auth.yaml", ["true", "none", "true", "true"]),
     ],
 )
@@ -726,9 +726,8 @@ def test_a_trusted_proxy_must_be_an_address_or_a_network(render, proxy):
 
 def test_service_roles_follow_logins_and_need_authentication(objects, render):
     for registry in ({"serviceRoles": False}, {"nacos": {"auth": False}}, {"auth": "none"}):
-        assert "--service-roles" not in flags_of(
-            objects({"registry": registry}), "StatefulSet/rollbook-registry"
-        )
+        flags = flags_of(objects({"registry": registry}), "StatefulSet/rollbook-registry")
+        assert flags["--service-roles"] == "false"
     done = render({"registry": {"serviceRoles": True, "auth": "none"}})
     assert "registry.serviceRoles is true, but no client authenticates" in done.stderr
 

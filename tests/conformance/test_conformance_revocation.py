@@ -128,7 +128,7 @@ async def test_clients_on_every_replica_survive_a_store_outage_but_not_a_passwor
 ):
     three, client_pool = await replicas(
         *login_flags, "--auth", "users", "--etcd-endpoints", ",".join(etcd.urls),
-        "--nacos-token-ttl", f"{TOKEN_SECONDS}s",
+        "--nacos-token-ttl", f"{TOKEN_SECONDS}s", "--service-roles", "false",
     )  # fmt: skip
     await call_as_administrator(three.all[0], "POST", "v1/auth/users", **ALICE)
     clients = await start_clients(client_pool, service, [one.server for one in three.all], ALICE)

@@ -147,7 +147,7 @@ async def test_pod_cannot_replace_a_weight_that_an_administrator_set_under_anoth
         await administer(own, "application", "POST", "online")
 
 
-@pytest.mark.parametrize("own", [{"nacos_auth": True}], indirect=True)
+@pytest.mark.parametrize("own", [{"nacos_auth": True, "service_roles": False}], indirect=True)
 async def test_user_changes_the_shared_override_only_while_the_instance_has_no_owner(own):
     async def send_as_user(method, route):
         path = f"/services/orders/instances/{KEYS['application']}/{route}?namespace=shop"

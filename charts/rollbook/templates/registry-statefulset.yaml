@@ -120,9 +120,7 @@ spec:
             {{- if $admin }}
             - --nacos-admin-password-file=/etc/rollbook/nacos/password
             {{- end }}
-            {{- if include "rollbook.serviceRoles" . }}
-            - --service-roles=true
-            {{- end }}
+            - --service-roles={{ eq (include "rollbook.serviceRoles" .) "true" }}
             {{- $sharedNetworks := list }}
             {{- range $namespace, $networks := .Values.registry.sharedNetworks }}
             {{- range $networks }}

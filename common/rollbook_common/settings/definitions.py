@@ -107,6 +107,7 @@ _CLICK_TYPES: Final[dict[Any, click.ParamType[Any]]] = {
     int: click.INT,
     float: click.FLOAT,
     bool: click.BOOL,
+    bool | None: click.BOOL,
     Path: click.Path(),
     Path | None: click.Path(),
 }
@@ -160,6 +161,7 @@ class SettingDefinition:
         bounds = self.bounds and f" ({self.bounds})"
         named: dict[Any, str] = {
             bool: ACCEPTED_BOOLEAN,
+            bool | None: ACCEPTED_BOOLEAN,
             int: ACCEPTED_INTEGER + (f" {self.bounds}" if self.bounds.startswith("between") else bounds),
             float: number + bounds,
             tuple[str, ...]: "a list of strings",
@@ -223,6 +225,7 @@ class SettingDefinition:
             return choices[text.lower()]
         parsers: dict[Any, Callable[[str], Any]] = {
             bool: parse_boolean,
+            bool | None: parse_boolean,
             int: parse_integer,
             float: parse_duration if self.is_duration else parse_number,
             tuple[str, ...]: lambda text: tuple(part.strip() for part in text.split(",") if part.strip()),
@@ -231,10 +234,10 @@ class SettingDefinition:
 
     def _convert_typed_value(self, value: object) -> Any:
         match value:
-            case bool() if self.type is bool:
+            case bool() if self.type in {bool, bool | None}:
                 return value
             # bool is a subclass of int, so the next two cases must tell them apart.
-            case int() if self.type is bool:
+            case int() if self.type in {bool, bool | None}:
                 return parse_boolean(str(value))
             case int() if self.type in {int, float} and not isinstance(value, bool):
                 return self.type(value)

@@ -130,7 +130,7 @@ class RegistryComponents:
             self.registry,
             self.record_service,
             checks_creators=settings.needs_identity,
-            service_roles=settings.service_roles,
+            service_roles=settings.enforces_service_roles,
         )
         self.logins = LoginService(
             self.auth_records,

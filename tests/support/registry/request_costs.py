@@ -201,6 +201,7 @@ async def filled_registry(start, scale):
     """Yield a `FilledRegistry`. A scale of 1 leaves just enough room below the limits for the test writes."""
     registry = await start(
         auth="users",
+        service_roles=False,
         nacos_grpc=True,
         grpc_port=0,
         check_type="none",

@@ -166,7 +166,7 @@ async def test_the_spring_tutorial_works_with_a_registry_that_requires_logins(tm
         "INSERT INTO config_info (data_id, group_id, tenant_id, content)"
         " VALUES ('orders.yaml', 'DEFAULT_GROUP', 'dev', 'currency: EUR');"
     )
-    start = "rollbook-registry --auth users --service-roles true --nacos-admin-password-file password"
+    start = "rollbook-registry --auth users --nacos-admin-password-file password"
     async with Reader(tmp_path) as reader:
         await reader.follow(Command(start, ""))
         await reader.follow(Command("export ROLLBOOK_AT=", ""))

@@ -1,4 +1,4 @@
-"""Role-based access control for services, which applies only with ``--service-roles``.
+"""Role-based access control for services, which ``--service-roles`` turns on or off.
 
 Checks use this replica's own copy of the roles, so service discovery never waits for etcd. Because a role can
 change at any time, subscriptions stop and resume as access changes, and long polls are authorized again
@@ -53,7 +53,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
         self, settings: AuthSettings, check_records_known: Callable[[], None], *, serves_nacos_http: bool
     ) -> None:
         super().__init__(settings, check_records_known)
-        self.is_enforced = settings.service_roles
+        self.is_enforced = settings.enforces_service_roles
         self.serves_nacos_http = serves_nacos_http
         self.change_listeners: list[Callable[[], None]] = []
 

@@ -75,13 +75,12 @@ class AuthSettings(SettingsGroup):
         "true, the native API still allows this under --auth none. Use --auth users to require a login for "
         "both APIs.",
     )
-    service_roles: bool = setting(
-        default=False,
+    service_roles: bool | None = setting(
+        default=None,
         help="Whether roles control access to services. If true, users and anonymous clients can read and "
         "change only the services that their roles cover. Pods, the operator, and administrators keep their "
-        "access.",
-        danger="If false, every user can read and change all services, regardless of their roles. Assign "
-        "roles before you turn this on.",
+        "access. Defaults to true if logins are required (--auth users or --nacos-auth true).",
+        danger="If false, every user can read and change all services, regardless of their roles.",
     )
     nacos_token_ttl: float = setting(
         18000.0,
@@ -163,6 +162,10 @@ class AuthSettings(SettingsGroup):
     @property
     def has_service_accounts(self) -> bool:
         return self.needs_identity and self.auth != "users"
+
+    @property
+    def enforces_service_roles(self) -> bool:
+        return self.needs_login if self.service_roles is None else self.service_roles
 
     @property
     def accepts_users(self) -> bool:

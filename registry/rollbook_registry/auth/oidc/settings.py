@@ -43,7 +43,7 @@ class OidcSettings(AuthSettings):
         "Comma-separated GROUP=ROLE pairs that give roles to the members of the provider's groups. Repeat a "
         "group to give it several roles, and encode a comma in its name as %2C. People who are in none of "
         "these groups or --oidc-administrator-groups cannot log in.",
-        danger="Without --service-roles, everyone who can log in can change all services, regardless of "
+        danger="If --service-roles is off, everyone who can log in can change all services, regardless of "
         "their roles.",
         toml=TomlForm(format_list, "an array of GROUP=ROLE strings, or a table of roles by group"),
     )

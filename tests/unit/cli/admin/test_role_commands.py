@@ -21,7 +21,7 @@ PASSWORD = "correct horse"
 async def run(start, tmp_path):
     """Return a function that runs ``rollbook roles`` as a user and returns the exit code and output."""
     with structlog.testing.capture_logs():
-        registry = await start(auth="users")
+        registry = await start(auth="users", service_roles=False)
         logins = registry.server.logins
         logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
         await logins.users.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)

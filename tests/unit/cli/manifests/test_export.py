@@ -69,7 +69,7 @@ async def test_a_gray_release_is_validated_changed_and_pruned(registry):
 
 
 async def test_an_export_of_everything_fails_if_permissions_may_hide_records(start, tmp_path):
-    registry = await start_with_users(start)
+    registry = await start_with_users(lambda **more: start(service_roles=False, **more))
     root, ann = (Cli.as_user(registry, name, tmp_path) for name in ("root", "ann"))
     gray = manifest("GrayRelease", namespace="secret", dataId="a", tag="t", text="x")
     await root.apply([config("a", namespace="shop"), config("a", namespace="secret"), gray])

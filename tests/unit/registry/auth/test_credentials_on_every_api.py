@@ -37,7 +37,9 @@ async def start_in_cluster(start):
         async def start_registry(**settings):
             api = ApiServerClient(str(server.make_url("")).rstrip("/"), ssl_context=None, token="own")
             defaults = {"auth": "kubernetes", "nacos_auth": True, "administrator_accounts": ("ops/admin",)}
-            registry = await start(api, nacos_grpc=True, grpc_port=0, **defaults | settings)
+            registry = await start(
+                api, nacos_grpc=True, grpc_port=0, service_roles=False, **defaults | settings
+            )
             registry.core.subscriptions.end_initial_sync()
             logins = registry.server.logins
             logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)

@@ -30,7 +30,7 @@ READS = ("/services", "/services/orders", "/definitions", "/settings", "/events"
 
 @pytest.fixture
 async def registry(start):
-    return await start_with_users(start)
+    return await start_with_users(lambda **more: start(service_roles=False, **more))
 
 
 def basic(name="ann", password=PASSWORD):

@@ -50,7 +50,9 @@ def _short_delays(monkeypatch):
 
 @pytest.fixture
 async def registry(start):
-    return await start_with_users(lambda **auth: start(nacos_grpc=True, grpc_port=0, **auth))
+    return await start_with_users(
+        lambda **auth: start(nacos_grpc=True, grpc_port=0, service_roles=False, **auth)
+    )
 
 
 async def issue_token(registry, name, ttl=600):
@@ -220,7 +222,9 @@ async def test_logging_out_ends_the_live_updates_of_that_browser(registry):
 
 async def test_the_instances_of_a_revoked_grpc_client_expire(start):
     timings = {"heartbeat_interval": 0.2, "unhealthy_after": 1.0, "remove_after": 2.0}
-    registry = await start_with_users(lambda **auth: start(nacos_grpc=True, grpc_port=0, **timings, **auth))
+    registry = await start_with_users(
+        lambda **auth: start(nacos_grpc=True, grpc_port=0, service_roles=False, **timings, **auth)
+    )
     async with connected(registry.server.grpc_port) as client:
         await register_over_grpc(client, await issue_token(registry, "ann"))
         await revoke(registry, "password", "")
@@ -231,7 +235,9 @@ async def test_the_instances_of_a_revoked_grpc_client_expire(start):
 
 async def test_a_demoted_grpc_client_has_time_to_register_again(start):
     timings = {"heartbeat_interval": 0.2, "unhealthy_after": 1.0, "remove_after": 2.0}
-    registry = await start_with_users(lambda **auth: start(nacos_grpc=True, grpc_port=0, **timings, **auth))
+    registry = await start_with_users(
+        lambda **auth: start(nacos_grpc=True, grpc_port=0, service_roles=False, **timings, **auth)
+    )
     await registry.server.logins.users.update_user("ann", by=ROOT, admin=True)
     async with connected(registry.server.grpc_port) as client:
         await register_over_grpc(client, await issue_token(registry, "ann"))

@@ -231,7 +231,7 @@ async def test_editor_takes_an_instance_offline_with_the_cli(start, tmp_path, se
 
 @pytest.mark.parametrize("reason", ["disk swap", NACOS_OVERRIDE_REASON])
 async def test_taking_an_instance_offline_keeps_an_administrators_weight_protected(start, reason):
-    probe = await start_probe(start)
+    probe = await start_probe(start, service_roles=False)
     for request in (REGISTER, SET_WEIGHT):
         assert await probe.is_allowed("root", request)
     for request in (("POST", OFFLINE[1], {"reason": reason}), ONLINE):
@@ -242,7 +242,7 @@ async def test_taking_an_instance_offline_keeps_an_administrators_weight_protect
 
 
 async def test_user_without_an_enforced_role_cannot_override_an_unknown_instance(start):
-    probe = await start_probe(start)
+    probe = await start_probe(start, service_roles=False)
     for method, path, body in (OFFLINE, SET_WEIGHT):
         status, _, _ = await probe.registry.request(method, path, json=body, token=probe.tokens["editor"])
         assert status == 404
@@ -266,7 +266,7 @@ async def test_users_can_create_a_limited_number_of_overrides(start, monkeypatch
 
 
 async def test_nacos_update_does_not_make_an_override_expire(start):
-    probe = await start_probe(start)
+    probe = await start_probe(start, service_roles=False)
     for request in (REGISTER, OFFLINE, GO_OFFLINE[1]):
         assert await probe.is_allowed("root", request)
     assert not await probe.is_allowed("editor", SET_WEIGHT)

@@ -42,7 +42,9 @@ async def change(registry, token, method, path, body=None):
 async def test_every_replica_names_the_authors(tmp_path):
     async with (
         serve_scripted_etcd() as (_, url),
-        replicas(tmp_path, 3, auth="users", etcd_endpoints=(url,), etcd_look_interval=0.1) as cluster,
+        replicas(
+            tmp_path, 3, auth="users", service_roles=False, etcd_endpoints=(url,), etcd_look_interval=0.1
+        ) as cluster,
     ):
         owner, entrance, bystander = await cluster.ready()
         await start_with_users(lambda **_: asyncio.sleep(0, entrance))

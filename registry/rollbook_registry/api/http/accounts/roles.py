@@ -99,7 +99,7 @@ class GrantBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class ServiceGrantBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Permission to read or write a set of services. It is enforced only with `--service-roles true`.
+    """Permission to read or write a set of services. It is enforced if `--service-roles` is on.
 
     Read access covers lookups and subscriptions. Write access covers registering instances, managing the
     service's settings, persistent instances and overrides, and dismissing its outage. It never extends to the
@@ -133,7 +133,7 @@ class RoleBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             or `*`.
         anonymous: Whether all clients have the role, including unauthenticated clients.
         grants: The permissions on configurations.
-        service_grants: The permissions on services. They are enforced only with `--service-roles true`.
+        service_grants: The permissions on services. They are enforced if `--service-roles` is on.
     """
 
     description: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": MAX_DESCRIPTION_LENGTH})] = ""

@@ -31,7 +31,7 @@ ORDERS = make_config_key("orders-db.yaml", namespace="shop")
 
 @pytest.fixture
 async def registry(start):
-    return await start_with_users(start)
+    return await start_with_users(lambda **more: start(service_roles=False, **more))
 
 
 def login(name="root", **headers):

@@ -27,7 +27,7 @@ LOGINS = ("/auth/users/login", "/auth/login")
 @pytest.fixture
 async def auth_registry(start):
     """A registry that requires logins and has one administrator and one regular user."""
-    registry = await start(nacos_auth=True)
+    registry = await start(nacos_auth=True, service_roles=False)
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
     await logins.users.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
@@ -198,7 +198,7 @@ async def test_without_nacos_auth_no_administrator_is_created(registry):
 
 
 async def test_throttling_spares_clients_with_the_right_password(start):
-    registry = await start(nacos_auth=True, nacos_login_failures=2)
+    registry = await start(nacos_auth=True, service_roles=False, nacos_login_failures=2)
     registry.server.logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
     await registry.server.logins.users.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
     nacos = Nacos(registry)

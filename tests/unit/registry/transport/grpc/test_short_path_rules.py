@@ -124,7 +124,9 @@ async def test_only_a_trusted_proxy_sets_the_client_address(start, open_client, 
 
 
 async def test_revocation_ends_the_stream_and_denies_further_calls(start, open_client):
-    registry = await start_with_users(lambda **auth: start(nacos_grpc=True, grpc_port=0, **auth))
+    registry = await start_with_users(
+        lambda **auth: start(nacos_grpc=True, grpc_port=0, service_roles=False, **auth)
+    )
     logins = registry.server.logins
     identity = await logins.verify_password("ann", SECRET, peer="127.0.0.1")
     token = (await logins.issue_token(identity, ttl=600)).access_token
