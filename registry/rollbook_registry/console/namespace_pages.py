@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import check_namespace
 from rollbook.phrases import gettext_noop
+from rollbook_registry.api.http.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.api.http.serving.service_access import prepare_filter
 from rollbook_registry.console.framework.action_form import (
     Action,
@@ -19,16 +20,15 @@ from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.rendering import format_namespace
 from rollbook_registry.console.text.translation import format_quantity, gettext
 from rollbook_registry.naming.model.record_kinds import Namespace
-from rollbook_registry.naming.reports.namespaces import count_readable_usage, find_namespaces
+from rollbook_registry.naming.reports.namespaces import count_readable_usage
 
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.console.framework.action_form import ActionPages
+    from rollbook_registry.console.framework.context import ConsoleContext
     from rollbook_registry.console.framework.page_types import PageRequest
     from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.discovery.registry import Registry
 
 NAMESPACES_PATH: Final = "/console/namespaces"
 
@@ -46,10 +46,11 @@ class NamespaceRow(NamedTuple):
 
 
 class NamespacePages:
-    def __init__(self, registry: Registry, configs: ConfigCenter, renderer: Renderer) -> None:
-        self._configs = configs
-        self._catalog = registry.catalog
-        self._records = registry.catalog.durable_records
+    def __init__(self, context: ConsoleContext, renderer: Renderer) -> None:
+        self._access = context.service_access
+        self._configs = context.configs
+        self._catalog = context.registry.catalog
+        self._records = self._catalog.durable_records
         self._renderer = renderer
 
     def make_pages(self, actions: ActionPages) -> list[Page]:
@@ -64,7 +65,7 @@ class NamespacePages:
         rows = []
         await prepare_filter(request.can_read, self._catalog.services)
         config_counts = await self._configs.count_readable(request.viewer)
-        for name in sorted(find_namespaces(self._catalog, config_counts, request.can_read)):
+        for name in sorted(await self._find_readable(request)):
             usage = count_readable_usage(self._catalog, name, request.can_read)
             rows.append(
                 NamespaceRow(
@@ -78,6 +79,16 @@ class NamespacePages:
         return self._renderer.render_page(
             "namespaces.html", rows, viewer=request.viewer, path=NAMESPACES_PATH
         )
+
+    async def _find_readable(self, request: PageRequest) -> set[str]:
+        return await find_readable_namespaces(self._catalog, self._access, self._configs, request.viewer)
+
+    async def _read_name(self, request: PageRequest) -> str:
+        """Return the namespace in the path. Forms show its record even to viewers who cannot submit them."""
+        name = check_namespace(request.path["namespace"])
+        if name not in await self._find_readable(request):
+            require_administrator(_CHANGE)(request.viewer)
+        return name
 
     async def open_new(self, _: PageRequest) -> Action:
         name = FormField(name="namespace", label=gettext("Name"), required=True, placeholder="staging")
@@ -100,7 +111,7 @@ class NamespacePages:
         )
 
     async def open_namespace(self, request: PageRequest) -> Action:
-        name = check_namespace(request.path["namespace"])
+        name = await self._read_name(request)
         stored = self._records.namespaces.get(name)
         record = stored or Namespace()
         return Action(
@@ -118,12 +129,14 @@ class NamespacePages:
         )
 
     async def open_deletion(self, request: PageRequest) -> Action:
-        name = check_namespace(request.path["namespace"])
+        name = await self._read_name(request)
         stored = self._records.namespaces.get(name)
         counts = {
-            "service": self._catalog.services.namespace_usage(name).services,
+            "service": count_readable_usage(self._catalog, name, request.can_read).services,
             "configuration": (await self._configs.count_readable(request.viewer))[name],
-            "override": sum(ref.namespace == name for ref in self._records.overrides),
+            "override": sum(
+                ref.namespace == name and request.can_read(ref.service_key) for ref in self._records.overrides
+            ),
         }
         contents = gettext(" and ").join(
             format_quantity(count, noun) for noun, count in counts.items() if count

@@ -48,7 +48,9 @@ from rollbook_registry.console.framework.rendering import (
 )
 from rollbook_registry.console.framework.sessions_and_csrf import (
     COOKIE_PATH,
+    ENDED_SESSION_KEY,
     BrowserSessions,
+    forget_searches,
     get_local_path,
     get_scheme,
 )
@@ -110,7 +112,7 @@ class Console:
             *InstanceActions(registry, self._access).make_pages(actions),
             *SettingsActions(registry, self._access).make_pages(actions),
             *make_outage_pages(registry.outages, self._access, actions),
-            *NamespacePages(registry, context.configs, renderer).make_pages(actions),
+            *NamespacePages(context, renderer).make_pages(actions),
             *UserPages(
                 logins.users,
                 context.user_sessions,
@@ -171,6 +173,8 @@ class Console:
         response = await page.handler(asked)
         if not response.prepared:
             sessions.remember_form_secret(request, response)
+            if ENDED_SESSION_KEY in request:
+                forget_searches(response)
             if switcher is not None:
                 switcher.remember_choice(response)
             if notice and response.content_type == "text/html":

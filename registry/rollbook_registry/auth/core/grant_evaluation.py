@@ -270,6 +270,11 @@ class RoleBasedAccess(Generic[Key]):
         """Return all the grants that apply to an identity."""
         return self._find_rights(identity).grants
 
+    def make_namespace_filter(self, identity: ClientIdentity, access: str) -> Callable[[str], bool]:
+        """Return a filter for the namespaces in which a grant gives the client ``access`` to any name."""
+        patterns = {grant.namespace for grant, _ in self.list_grants(identity) if grant.allows(access)}
+        return _Names.from_patterns(patterns).match
+
     def _find_rights(self, identity: ClientIdentity) -> _Rights:
         if len(self._rights) >= MAX_CACHED_IDENTITIES:
             self._rights.clear()

@@ -10,8 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, unquote, urlencode
 
-from rollbook_registry.api.http.serving.service_access import prepare_filter
-from rollbook_registry.naming.reports.namespaces import find_namespaces
+from rollbook_registry.api.http.serving.readable_namespaces import find_readable_namespaces
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -71,7 +70,7 @@ class NamespaceSwitcher(NamedTuple):
 
 def _make_titles(catalog: Catalog, namespaces: set[str]) -> dict[str, str]:
     """Return the titles by ID, appending the ID to any title that could also refer to another namespace."""
-    records = catalog.durable_records.namespaces
+    records = {name: r for name, r in catalog.durable_records.namespaces.items() if name in namespaces}
     titles = {name: title for name, r in records.items() if (title := r.title.strip()) not in {"", name}}
     uses = Counter([*titles.values(), *namespaces])
     return {name: title if uses[title] == 1 else f"{title} ({name})" for name, title in titles.items()}
@@ -81,8 +80,9 @@ async def build_switcher(
     context: ConsoleContext, request: web.Request, viewer: ClientIdentity, can_read: ServiceFilter
 ) -> NamespaceSwitcher:
     registry = context.registry
-    await prepare_filter(can_read, registry.catalog.services)
-    choices = find_namespaces(registry.catalog, await context.configs.count_readable(viewer), can_read)
+    choices = await find_readable_namespaces(
+        registry.catalog, context.service_access, context.configs, viewer
+    )
     down = Counter(outage.namespace for outage in registry.outages.list_outages(can_read))
     choices.update(down)
     if request.path in _TOP_LEVEL_PATHS:

@@ -20,6 +20,8 @@ def find_namespaces(
 ) -> set[str]:
     """Return the namespaces that have a record or contain anything that the client can read.
 
+    The records are not filtered, so use `find_readable_namespaces` for anything that a client will see.
+
     Service settings and persistent instances keep their service in the index, but an override can outlive its
     service. The operator's claim is omitted, because it only borrows the format of a namespace record.
 

@@ -31,7 +31,7 @@ from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord, ServiceGrant
 from rollbook_registry.naming.model.leases import http_lease_id
-from rollbook_registry.naming.model.record_kinds import Override
+from rollbook_registry.naming.model.record_kinds import Namespace, Override
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 
@@ -138,7 +138,7 @@ async def start_with_roles(start, **settings):
 
 @pytest.fixture
 async def harness(start):
-    return await start_with_roles(start, service_roles=True, nacos_grpc=True, grpc_port=0)
+    return await start_with_roles(start, nacos_grpc=True, grpc_port=0)
 
 
 def fill_path(path, key):
@@ -462,14 +462,58 @@ async def test_pods_keep_their_access_and_anonymous_clients_need_a_role(start):
         assert write[0] == 403
 
 
-async def test_service_roles_are_shown_as_not_enforced_without_the_flag(start):
-    harness = await start_with_roles(start)
+async def test_service_roles_are_shown_as_not_enforced_if_they_are_turned_off(start):
+    harness = await start_with_roles(start, service_roles=False)
     body = {"ip": "10.0.0.1", "port": 80}
     assert (await harness.send("dev-reader", "POST", "/services/a/instances?namespace=prod", body))[0] == 201
     for path in ("/roles", "/permissions", "/console/roles", "/console/roles/viewer", "/console/account"):
         _, text = await harness.send("root", "GET", path)
         assert "not enforced" in text, path
         assert "--service-roles" in text, path
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({"auth": "users"}, True),
+        ({"auth": "kubernetes", "nacos_auth": True}, True),
+        ({"auth": "none", "nacos_auth": True}, True),
+        ({"auth": "users", "service_roles": False}, False),
+        ({"auth": "kubernetes"}, False),
+        ({"auth": "none"}, False),
+    ],
+)
+def test_service_roles_apply_by_default_wherever_logins_are_required(settings, expected):
+    assert RegistrySettings(**settings).enforces_service_roles is expected
+
+
+@pytest.mark.parametrize("kind", ["grants", "service_grants"])
+async def test_no_route_or_page_shows_a_namespace_that_the_user_cannot_read(harness, kind):
+    server = harness.server
+    record = Namespace(title="Hidden title", description="Hidden description", max_services=987)
+    for name in ("prod", "vault"):
+        await server.record_writer.write_namespace_record(name, record)
+    await server.record_writer.write_namespace_record("shop", Namespace(title="Storefront"))
+    await harness.put_role("team", users=["ann"], **{kind: [{"access": "read", "namespace": "sh*"}]})
+
+    routes = server.application.router.routes()
+    console = next(r for r in routes if r.resource.canonical == "/console").handler.__self__._load_console()
+    paths = [r.path for r in [*server.routes(), *console._pages] if r.method == "GET"]
+    paths += [f"/nacos{line[4:]}" for line in server.nacos_http._calls if line.startswith("GET ")]
+    for path in paths:
+        if "live" in path or path == "/openapi.json":
+            continue
+        for query in ("", "?namespace=prod", "?namespaceId=prod&show=all"):
+            _, text = await harness.send("ann", "GET", fill_path(path, PAYMENTS) + query)
+            assert not re.search(r"Hidden (title|description)|vault|[ \":]987[<,}\"]", text), (path, query)
+
+    # A namespace that a role covers is shown even while it is empty.
+    for path in ("/namespaces", "/console/namespaces", "/nacos/v1/console/namespaces"):
+        assert "Storefront" in (await harness.send("ann", "GET", path))[1], path
+        assert "Hidden title" in (await harness.send("viewer", "GET", path))[1], path
+    for name, expected in (("shop", 1), ("vault", 0)):
+        _, text = await harness.send("ann", "GET", f"/nacos/v3/admin/core/namespace/check?namespaceId={name}")
+        assert json.loads(text)["data"] == expected
 
 
 def test_service_roles_flag_requires_authentication():

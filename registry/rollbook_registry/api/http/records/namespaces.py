@@ -17,12 +17,13 @@ from rollbook_registry.api.http.declarations.route_types import RequestBody, Rou
 from rollbook_registry.api.http.records.route_builders import Description, read_route, write_route
 from rollbook_registry.api.http.serving.json_stream import make_list_response
 from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.http.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.api.http.serving.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
 from rollbook_registry.naming.model.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
 from rollbook_registry.naming.model.service_filter import any_service
-from rollbook_registry.naming.reports.namespaces import count_readable_usage, find_namespaces
+from rollbook_registry.naming.reports.namespaces import count_readable_usage
 from rollbook_registry.storage.core.preconditions import Precondition, compute_etag
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ class NamespacesApi:
         # fmt: off
         return [
             read_route("/namespaces", "namespaces", self.list_namespaces,
-                       Namespaces, "All namespaces that have a record or are not empty."),
+                       Namespaces, "The readable namespaces that have a record or are not empty."),
             read_route(f"{namespace}/pod-access", "pod_access", self.describe_pod_access,
                        PodAccess, "Which pods can use the namespace."),
             write_route("PUT", namespace, "set_namespace", self.set_namespace,
@@ -90,7 +91,7 @@ class NamespacesApi:
         # fmt: on
 
     async def list_namespaces(self, request: ApiRequest, _: ParameterValues) -> web.Response:
-        """List namespaces.
+        """List the namespaces in which the caller is allowed to read services or configurations.
 
         A namespace that contains only configurations is listed if the caller can read at least one of them.
         """
@@ -104,8 +105,8 @@ class NamespacesApi:
         can_read = await prepare_filter(
             self._service_access.make_filter(identity), self._registry.catalog.services
         )
-        found = find_namespaces(
-            self._registry.catalog, await self._configs.count_readable(identity), can_read
+        found = await find_readable_namespaces(
+            self._registry.catalog, self._service_access, self._configs, identity
         )
         if CLUSTER_HEADER in request.headers:
             found.add(CLAIM_NAMESPACE)

@@ -15,20 +15,18 @@ from rollbook.errors import Problem
 from rollbook.model import identifiers, limits
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
-from rollbook_registry.api.http.serving.service_access import prepare_filter
+from rollbook_registry.api.http.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.model.record_kinds import Namespace
-from rollbook_registry.naming.reports.namespaces import find_namespaces
 
 if TYPE_CHECKING:
     from collections import Counter
 
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 MAX_NAMED_NAMESPACES: Final = 1000
 """Maximum number of namespace records, enforced here because this API can be open to any client."""
@@ -44,6 +42,7 @@ class NamespaceHandlers:
     def __init__(self, context: NacosContext) -> None:
         self._access = context.service_access
         self._catalog = context.registry.catalog
+        self._configs = context.configs
         self._count_configs = context.configs.count_readable
         self._record_writer = context.record_writer
 
@@ -56,11 +55,9 @@ class NamespaceHandlers:
         return {"code": 200, "message": None, "data": await self.list_nacos_namespaces(request)}
 
     async def list_nacos_namespaces(self, request: RequestContext) -> list[dict[str, Any]]:
-        """List the namespaces that were created explicitly or that contain anything the client can read."""
+        """List the namespaces that the client can read. Nacos clients expect the default one in any case."""
         counts = await self._count_configs(request.identity)
-        others = find_namespaces(self._catalog, counts, await self._make_filter(request)) - {
-            DEFAULT_NAMESPACE
-        }
+        others = await self._find_readable(request) - {DEFAULT_NAMESPACE}
         return [self._describe_namespace(id_, counts) for id_ in ("", *sorted(others))]
 
     async def describe_nacos_namespace(self, request: RequestContext) -> dict[str, Any]:
@@ -89,14 +86,10 @@ class NamespaceHandlers:
         )
 
     async def _namespace_exists(self, request: RequestContext, id_: str) -> bool:
-        return id_ in find_namespaces(
-            self._catalog,
-            await self._count_configs(request.identity),
-            await self._make_filter(request),
-        )
+        return id_ in await self._find_readable(request)
 
-    async def _make_filter(self, request: RequestContext) -> ServiceFilter:
-        return await prepare_filter(self._access.make_filter(request.identity), self._catalog.services)
+    async def _find_readable(self, request: RequestContext) -> set[str]:
+        return await find_readable_namespaces(self._catalog, self._access, self._configs, request.identity)
 
     def _describe_namespace(self, id_: str, config_counts: Counter[str]) -> dict[str, Any]:
         record = self._catalog.durable_records.namespaces.get(id_) or Namespace()
