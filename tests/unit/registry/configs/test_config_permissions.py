@@ -112,7 +112,7 @@ async def test_nacos_api_never_reveals_or_changes_a_forbidden_configuration(regi
     numbers = {"ID": get_config_id(key), "NID": get_history_id(HistoryKey(key, "formal", 2))}
     before = list(center.catalog.iter_configs())
     secrets = ("hunter", "0" * 32, *(compute_md5(text) for text in (b"1", b"hunter2", b"hunter3")))
-    calls = make_config_calls(center, registry.server.long_polls, max_subscriptions=10)
+    calls = make_config_calls(registry.server.nacos_context, registry.server.long_polls, max_subscriptions=10)
     ann = {"username": "ann", "password": PASSWORD}
     async with aiohttp.ClientSession() as http:
         for line in calls:

@@ -9,6 +9,7 @@ parameters and use the Nacos error formats.
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import re
 import time
@@ -34,6 +35,7 @@ from rollbook_registry.api.nacos.audit_events import RELOAD_CALL, describe_http_
 from rollbook_registry.api.nacos.http.call_table import make_call_table
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
 from rollbook_registry.api.nacos.http.configs.call_table import make_config_calls
+from rollbook_registry.api.nacos.http.configs.zip_uploads import UPLOAD_KEY, read_upload
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, problem_to_nacos_error
 from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches, ServerStateHandlers
 from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
@@ -58,9 +60,14 @@ from rollbook_registry.auth.core.identity import (
     REFUSED_NACOS_CLIENT,
     Role,
 )
-from rollbook_registry.auth.core.nacos_token_extraction import format_nacos_auth_error
+from rollbook_registry.auth.core.nacos_token_extraction import (
+    TOKEN_FIELD,
+    extract_access_token,
+    format_nacos_auth_error,
+)
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator, find_basic_credentials
 from rollbook_registry.configs.config_center import make_configs_disabled_error
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 from rollbook_registry.transport.http_connection import get_connection
 
 if TYPE_CHECKING:
@@ -117,6 +124,8 @@ class NacosHttpApi:
         self.uncached_prefixes = tuple(m + path for m in (b"POST ", b"DELETE ") for path in self.prefixes)
         self._refusals = context.metrics.refusals
         self._authenticator = authenticator
+        self._anonymous_uploads = RequestQueue("imports", max_running=1)
+        """Uploads that are read before authentication. They must not delay those of authenticated clients."""
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
         self._access = context.service_access
         self._is_open = not (logins.login_required or self._namespace_rules.rules or self._access.is_enforced)
@@ -132,9 +141,7 @@ class NacosHttpApi:
             server=ServerStateHandlers(context, clients, switches, is_healthy, metrics),
             users=UserHandlers(logins),
             roles=RoleHandlers(roles, logins.users),
-            configs=make_config_calls(
-                context.configs, long_polls, max_subscriptions=settings.max_subscriptions
-            ),
+            configs=make_config_calls(context, long_polls, max_subscriptions=settings.max_subscriptions),
         )
         table |= make_admin_calls(context, table)
         table |= make_console_calls(table)
@@ -182,6 +189,7 @@ class NacosHttpApi:
         if call is None:
             return self._unknown_call_response(request, path)
         codec = find_codec(path)
+        upload_turn = contextlib.AsyncExitStack()
         try:
             parameters = await _read_parameters(request, call)
             if path_parameters:
@@ -190,6 +198,7 @@ class NacosHttpApi:
             parameters = _apply_pod_namespace(parameters, pod)
             describe_http_call(get_audited_request(), f"{method} {path}", parameters.values)
             client_ip = request.remote or ""
+            parameters = await self._add_upload_credentials(request, call, parameters, upload_turn)
             identity = (pod and pod.identity) or await self._authenticate_request(
                 call, parameters, request.headers, client_ip
             )
@@ -225,6 +234,8 @@ class NacosHttpApi:
             self._refusals.labels("nacos_denied").inc()
             _record_rejection(request, denied)
             return self._spring_error_response(request, HTTPStatus.FORBIDDEN, str(denied))
+        finally:
+            await upload_turn.aclose()
         if isinstance(result, web.StreamResponse):
             return result
         reply = result if isinstance(result, HttpReply) else codec.encode_result(result)
@@ -282,6 +293,23 @@ class NacosHttpApi:
         return codec.encode_error(problem_to_nacos_error(problem))
 
     # --- authentication --------------------------------------------------------------------------------
+
+    async def _add_upload_credentials(
+        self, request: web.Request, call: NacosCall, parameters: Parameters, turn: contextlib.AsyncExitStack
+    ) -> Parameters:
+        """Look for credentials in an upload form, unless the query or a header contains them.
+
+        They can come after the file, so the entire upload is read. It stays in memory until ``turn`` closes.
+        """
+        if request.content_type != MULTIPART or not (call.reads_upload and call.reads_upload(parameters)):
+            return parameters
+        token = extract_access_token(request.headers, parameters.values)
+        if token or find_basic_credentials(request.headers) or "password" in parameters:
+            return parameters
+        await turn.enter_async_context(self._anonymous_uploads.take_turn())
+        upload = request[UPLOAD_KEY] = await read_upload(request)
+        names = upload.texts.keys() & {TOKEN_FIELD, TOKEN_FIELD.lower(), "username", "password"}
+        return parameters.with_parameters({name: upload.texts[name] for name in names})
 
     async def _authenticate_request(
         self, call: NacosCall, parameters: Parameters, headers: Mapping[str, str], client_ip: str

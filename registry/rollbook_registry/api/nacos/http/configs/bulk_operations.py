@@ -1,9 +1,9 @@
 """Handlers for the Nacos bulk operations on configurations: import, export, clone, and delete.
 
 Bulk writes are not atomic. An import or clone publishes each configuration separately, and the response lists
-everything that was left out. Each item of ``unrecognizedData`` has a separate ``reason`` field, whereas Nacos
-puts the reason in front of the item's name. In v1, an unreadable zip file or invalid metadata produces the
-same result code as in Nacos.
+everything that was left out. If a write was rejected and none succeeded, the response is that write's error.
+Each item of ``unrecognizedData`` has a separate ``reason`` field, whereas Nacos puts the reason in front of
+the item's name. In v1, an unreadable zip file or invalid metadata produces the same result code as in Nacos.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook.patterns import WILDCARD
+from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.api.http.declarations.api_request import decode_json_body
 from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.api.http.serving.middleware import read_limited_body
+from rollbook_registry.api.http.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant
@@ -35,6 +37,7 @@ from rollbook_registry.api.nacos.http.configs.zip_exports import (
 )
 from rollbook_registry.api.nacos.http.configs.zip_uploads import (
     MAX_ARCHIVE_FILES,
+    UPLOAD_KEY,
     check_may_import,
     open_archive,
     read_upload,
@@ -47,6 +50,7 @@ from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
+from rollbook_registry.naming.reports.namespaces import find_namespaces
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -54,9 +58,9 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_common.configs.archive import ConfigArchive
+    from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
 
 MAX_CLONE_BYTES: Final = 4 * 1024 * 1024
@@ -104,6 +108,7 @@ class _Report:
         self.succeeded = 0
         self.skipped: list[ConfigKey] = []
         self.failed: list[tuple[ConfigKey, str]] = []
+        self.first_error: Problem | None = None
         self.unrecognized: Sequence[tuple[str, str]] = ()
         self.warnings: Sequence[str] = ()
 
@@ -121,8 +126,10 @@ class _Report:
 
 
 class ConfigTransferHandlers:
-    def __init__(self, center: ConfigCenter, search: ConfigSearchHandlers) -> None:
-        self._center = center
+    def __init__(self, context: NacosContext, search: ConfigSearchHandlers) -> None:
+        self._center = context.configs
+        self._catalog = context.registry.catalog
+        self._services = context.service_access
         self._search = search
         self._exporter = ConfigExporter()
         self._imports = RequestQueue("imports", max_running=1)
@@ -191,6 +198,7 @@ class ConfigTransferHandlers:
         """Copy configurations to another namespace or to new names."""
         await check_may_import(self._center, request.identity)
         policy = _check_policy(request.parameters.get_text("policy"))
+        await self._reject_title(request, get_tenant(request.parameters))
         body = await read_limited_body(request.http_request, MAX_CLONE_BYTES)
         if body.count(b"{") > MAX_ARCHIVE_FILES:
             raise Problem(
@@ -220,7 +228,7 @@ class ConfigTransferHandlers:
         return _make_result(NOTHING_TO_IMPORT, message, report.format())
 
     async def _import_upload(self, request: RequestContext) -> _Report:
-        files, texts = await read_upload(request.http_request)
+        files, texts = request.http_request.get(UPLOAD_KEY) or await read_upload(request.http_request)
         parameters = request.parameters
         tenant = (
             texts.get("namespace")
@@ -228,6 +236,7 @@ class ConfigTransferHandlers:
             or parameters.get_text("namespace")
             or get_tenant(parameters)
         )
+        await self._reject_title(request, tenant.strip())
         namespace = check_namespace(tenant.strip() or DEFAULT_NAMESPACE)
         policy = _check_policy(texts.get("policy") or parameters.get_text("policy"))
         if "file" not in files:
@@ -277,6 +286,21 @@ class ConfigTransferHandlers:
                 else:
                     accepted.append(self._publish_new(request, config, policy, report))
             await asyncio.gather(*accepted)
+        if report.first_error is not None and not report.succeeded:
+            raise report.first_error
+
+    async def _reject_title(self, request: RequestContext, name: str) -> None:
+        """Reject the title of a namespace, because writing to it would create a second namespace."""
+        catalog, center = self._catalog, self._center
+        if name in find_namespaces(catalog, center.catalog.counts):
+            return
+        readable = await find_readable_namespaces(catalog, self._services, center, request.identity)
+        is_writable = center.access.make_namespace_filter(request.identity, WRITE)
+        records = catalog.durable_records.namespaces
+        titles = {id_: record.title for id_, record in records.items() if id_ in readable or is_writable(id_)}
+        if found := find_intended_namespaces(name, titles):
+            ids = " or ".join(found)
+            raise Problem("bad_value", f"{name} is the title of a namespace, not its ID. Use {ids} instead")
 
     def _is_replaceable(self, request: RequestContext, key: ConfigKey) -> bool:
         """Return whether a configuration exists and the client is allowed to overwrite it."""
@@ -308,6 +332,7 @@ class ConfigTransferHandlers:
             report.skipped.append(config.key)
         except Problem as problem:
             report.failed.append((config.key, problem.detail))
+            report.first_error = report.first_error or problem
             get_audited_request().status = problem.status
         else:
             report.succeeded += 1

@@ -21,14 +21,15 @@ from rollbook_registry.api.nacos.http.response_formats import TEXT
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.serving.long_polls import LongPolls
+    from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.configs.config_center import ConfigCenter
 
 
 def make_config_calls(
-    center: ConfigCenter, long_polls: LongPolls, *, max_subscriptions: int
+    context: NacosContext, long_polls: LongPolls, *, max_subscriptions: int
 ) -> dict[str, NacosCall | Handler]:
     """Return the routes, keyed by method and path. There are none if configurations are disabled."""
+    center = context.configs
     if not center.enabled:
         return {}
     configs, search, history = (
@@ -37,7 +38,7 @@ def make_config_calls(
         ConfigHistoryHandlers(center),
     )
     history_v3 = ConfigHistoryHandlersV3(center)
-    transfer = ConfigTransferHandlers(center, search)
+    transfer = ConfigTransferHandlers(context, search)
     admin = ConfigAdminHandlers(center, configs, search, transfer)
     publish = NacosCall(
         configs.publish_config,

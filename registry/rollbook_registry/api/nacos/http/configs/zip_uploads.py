@@ -11,6 +11,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
+from aiohttp import web
+
 from rollbook.errors import Problem, bad_size
 from rollbook.model.configs import make_config_key
 from rollbook.model.limits import MAX_CONFIG_BYTES
@@ -20,8 +22,6 @@ from rollbook_registry.auth.core.config_access import WRITE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from aiohttp import web
 
     from rollbook_common.configs.archive import ConfigArchive
     from rollbook_registry.auth.core.identity import ClientIdentity
@@ -58,6 +58,10 @@ class Upload(NamedTuple):
 
     files: dict[str, bytes]
     texts: dict[str, str]
+
+
+UPLOAD_KEY: Final = web.RequestKey("upload", Upload)
+"""The upload, if the router has already read it to find the client's credentials."""
 
 
 async def check_may_import(center: ConfigCenter, identity: ClientIdentity) -> None:
