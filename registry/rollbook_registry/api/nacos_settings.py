@@ -19,9 +19,10 @@ _CONTEXT_PATH: Final = re.compile(r"(/(?!v[123](/|$))[\w-][\w.-]*)*", re.ASCII)
 # must not be shared with another route. A test compares this pattern with the registered routes.
 _RESERVED_PATH: Final = re.compile(
     r"/(client-problems|cluster|config-(deliveries|errors|mismatches|proposals|rollouts|search)|configs"
-    r"|console|definitions|disagreements|drift|events|failures|healthz|installation|instances|memberships"
-    r"|metrics|nacos|namespaces|openapi\.json|outages|overrides|peers|permissions|persistent-instances"
-    r"|prometheus|quotas|readyz|rejections|relay|roles|services|session|settings|status|timeline|users)/"
+    r"|console|definitions|disagreements|drift|events|failures|healthz|installation|instances|logout"
+    r"|memberships|metrics|nacos|namespaces|openapi\.json|outages|overrides|peers|permissions"
+    r"|persistent-instances|prometheus|quotas|readyz|rejections|relay|roles|services|session|settings|status"
+    r"|timeline|users)/"
 )
 
 

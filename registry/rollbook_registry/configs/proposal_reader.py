@@ -60,7 +60,7 @@ class ProposalReader:
             current_version=0 if formal is None or formal.is_deleted else formal.version,
         )
 
-    async def describe(self, key: ConfigKey, viewer: ClientIdentity, *, reveal: bool) -> Proposal:
+    async def describe(self, key: ConfigKey, viewer: ClientIdentity, *, reveal: bool = False) -> Proposal:
         """Return a proposal with its diff and ETag. The caller must have authorized reading ``key``.
 
         Raises:
