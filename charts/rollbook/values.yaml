@@ -3,7 +3,8 @@
 # docs/reference/chart-values.md is generated from the comments that start with `--`. After editing them, run
 # `make reference`.
 #
-# A value is null here if an upgrade must know whether you have set it. Its description gives the default.
+# Some values are null so that the upgrade check can distinguish a default from a value that you set. Their
+# descriptions give the defaults.
 
 # -- Overrides the chart name in labels and object names.
 nameOverride: ""

@@ -473,9 +473,9 @@ async def _publish_all(
     await warn_of_all_kept_clients(api, {_locate(api, item.config) for item in planned})
     for name in await find_unread_namespaces(api, {_locate(api, item.config).namespace for item in planned}):
         _warn(
-            f"no running pod is known to read namespace {name}, and no rule names it. Applications that "
-            f"expect these configurations would start without them, unless kubernetesNamespaces has a rule "
-            f"such as KUBERNETES_NAMESPACE={name}/*"
+            f"no running pod appears to use namespace {name}, so applications may start without these "
+            "configurations. To give pods access, add a kubernetesNamespaces rule such as "
+            f"KUBERNETES_NAMESPACE={name}/*"
         )
     question = "Apply these changes?"
     if isinstance(archive, ConfigArchive) and not yes:

@@ -88,7 +88,7 @@ class NamespaceRules(NamedTuple):
         return [rule.registry_namespace(kubernetes_namespace) for rule in applying]
 
     def find_pod_access(self, namespace: str) -> Literal["allowed", "same_name", "denied"]:
-        """Return whether a rule names a Rollbook namespace, or it is left to pods of the same namespace."""
+        """Return which pods can use a Rollbook namespace. `PodAccess` explains the results."""
         # Without rules, pods use `public`, and can also read the namespace that is named after their own.
         rules = self.rules or (SHARED_DEFAULT, OWN_NAMESPACE)
         by_name = [rule for rule in rules if rule[:2] == OWN_NAMESPACE[:2]]

@@ -139,8 +139,8 @@ def keep_in_place(
     """Return the wanted rules, extended so that the displaced objects stay where they are.
 
     Args:
-        keeps_public_open: Whether to add a rule without which those for single Kubernetes namespaces would
-            reserve ``public`` for pods.
+        keeps_public_open: Whether to add a rule that keeps ``public`` open to other clients. Otherwise, a
+            rule such as ``shop=public/*`` reserves it for pods.
     """
     if not wanted.rules:
         return list(map(str, current.rules))

@@ -37,7 +37,7 @@ def with_annotations(pod: Mapping[str, Any], given: Mapping[str, str]) -> dict[s
 
 
 def pin_namespace(pod: Mapping[str, Any], namespace: str) -> Mapping[str, Any]:
-    """Ignore an edit of the namespace annotation, which could move nothing but the pod's registration."""
+    """Ignore edits to the namespace annotation, which would move a pod's registration but not its lookups."""
     # An invalid annotation stays, so that it is reported.
     if read_namespace_annotation(pod, pod_annotations.NAMESPACE) in {"", namespace}:
         return pod

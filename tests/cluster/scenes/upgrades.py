@@ -63,7 +63,9 @@ def save_advised_values(rejection, directory):
 
 def read_advised_rules(advice):
     """Return the Helm option that sets the namespace rules which the setup Job or `doctor` has printed."""
-    (rules,) = re.findall(r"(?:The rules|Set kubernetesNamespaces to) (\[.*?\])", " ".join(advice.split()))
+    (rules,) = re.findall(
+        r"(?:use the rules|Set kubernetesNamespaces to) (\[.*?\])", " ".join(advice.split())
+    )
     return f"--set-json=kubernetesNamespaces={json.dumps(yaml.safe_load(rules))}"
 
 

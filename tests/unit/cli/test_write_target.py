@@ -11,7 +11,7 @@ OWN = ("*=./*",)
 SHARED = ("*=./*", "*=public/*")
 SERVICE_WRITES = ["split orders version=v2 10%", "register orders 127.0.0.1:2", "apply -f instance.yaml"]
 WRITES = [*SERVICE_WRITES, "config put app.yaml app.yaml", "config import app.yaml --yes"]
-WARNING = "no running pod is known to read namespace"
+WARNING = "no running pod appears to use namespace"
 
 
 def write_manifest(path, **fields):

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _EFFECTS_OF_ENABLING: Final = {
     "registry.nacos.auth": "Nacos clients that connect without the annotation would have to log in",
-    "registry.serviceRoles": "users and anonymous clients would lose the services that no role grants them",
+    "registry.serviceRoles": "users and anonymous clients could use only the services that their roles cover",
     "tls.required": "clients that connect in plaintext would be rejected",
 }
 _EFFECTS_OF_DISABLING: Final = {
@@ -76,7 +76,8 @@ def _check_unset_values(plan: Plan, cluster: Cluster, running: Registry) -> Iter
     """Find the values that would change only because they fall back to their defaults."""
     before = _read_guarded_values(running, has_network_policy=cluster.has_network_policy)
     before |= cluster.other_values
-    # NetworkPolicies and the other values are off unless the user sets them, and then they are not compared.
+    # Treat NetworkPolicies and the other values as disabled, which is their default. Values that the user
+    # sets explicitly are not compared.
     after = _read_guarded_values(plan.wanted, has_network_policy=False)
     # Removing `tls.required: false` is the last step of a move to the user's own certificate.
     has_same_certificate = running.find_secret("tls") and _name_tls_secret(running) == _name_tls_secret(
@@ -148,9 +149,9 @@ def _check_namespace_rules(plan: Plan, cluster: Cluster, running: Registry) -> I
     if displaced := find_displaced(cluster.namespace_users, current, wanted):
         rules = keep_in_place(displaced, current, wanted, keeps_public_open=is_open)
         yield Obstacle(
-            "The new kubernetesNamespaces rules would take these objects out of their Rollbook namespaces, "
-            f"while their callers and records stay behind: {name_users(displaced)}. The rules {rules} leave "
-            "them where they are. Applications that choose their own Nacos namespace need a rule for it too. "
+            "The new kubernetesNamespaces rules would move these objects to other Rollbook namespaces, "
+            f"without their callers and records: {name_users(displaced)}. To prevent this, use the rules "
+            f"{rules}. Applications that choose their own Nacos namespace need a rule for it too. "
             "To move an environment, see docs/guides/access-control.md.",
             {"kubernetesNamespaces": rules},
         )

@@ -105,7 +105,8 @@ def open_input(
 async def is_filled(place: str, settings: StorageSettings, *, has_input: bool) -> bool:
     """Return whether a store contains records and has no unfinished import.
 
-    An export can be empty, so an empty database also counts as filled once its input has been deleted.
+    Importing an empty export leaves an empty database. If the input has since been deleted, that import
+    counts as complete.
     """
     if find_missing_file(place, settings) is not None:
         return False

@@ -43,8 +43,8 @@ class UserHandlers:
             # may still be configured with the password for its old Nacos server.
             login = LoginResult(PLACEHOLDER_TOKEN, POD_LOGIN_TTL, global_admin=False, username=username)
         else:
-            # The CLI asks for a session, which it can end. Applications get none, so that no number of
-            # logouts by the same user can revoke their tokens.
+            # The CLI asks for a session, which it can end. Application tokens have no session, so they
+            # remain valid however often the same user logs out.
             wants_session = request.parameters.get_untrimmed("rollbookSession") == "true"
             with translate_login_problems():
                 login = await self._logins.log_in(
