@@ -380,7 +380,10 @@ async def _plan_imports(
         info = present.get((item.config.namespace, item.config.group, item.config.data_id))
         if info is None:
             planned.append(item)
-        elif not skip_existing and await _differs(api, item, info):
+        elif skip_existing:
+            if item.md5 != info.md5:
+                _warn(f"skipping {item.config.name}: it already exists with different content")
+        elif await _differs(api, item, info):
             planned.append(item._replace(present_md5=info.md5, present_type=info.type))
     return planned
 

@@ -98,11 +98,6 @@ async def _import_mount(mount: Path, server: RegistryServer) -> None:
     click.echo(f"Imported {format_count(len(added), 'configuration')} from {names}{destination}.")
     if len(sources) > 1:
         click.echo("Note: if several of these sources contain a configuration, the first takes precedence.")
-    if existing:
-        click.echo(
-            f"{'Note' if added else 'Warning'}: {mount} has not replaced any configuration that already "
-            "existed. To import all mounts from scratch, delete the data volume."
-        )
 
 
 def _choose_scratch_parent(data_dir: Path) -> Path | None:

@@ -6,6 +6,7 @@ An installation that already has a store must keep starting, so it only receives
 from __future__ import annotations
 
 import contextlib
+import re
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from rollbook_registry.standalone.environment import NacosEnvironment
 
 _NACOS_CONFIGS: Final = ("derby-data", "config-data", "tenant-config-data", "rocksdata")
+_IMPORT_NAME: Final = re.compile(r"import(?!.*\.done$)|.*\.(zip|sql|sql\.gz)$", re.IGNORECASE)
 _UNFINISHED_MARKER: Final = "first-start.pending"
 """An import creates the store even if it fails. While this file exists, the next start is still the first."""
 
@@ -58,8 +60,8 @@ def check_mounts(nacos: NacosEnvironment, settings: RegistrySettings) -> None:
     mounts = first_import.list_mounts(home)
     faults += [
         f"{path} is not imported. Mount it at {home}/import, or at {home}/import-NAMESPACE."
-        for path in sorted(home.glob("*"))
-        if path.name.lower().startswith("import") and path not in mounts
+        for path in sorted([*home.glob("*"), *home.glob("data/*")])
+        if _IMPORT_NAME.match(path.name) and path not in mounts
     ]
     if not mounts:
         faults += _find_nacos_configs(home)

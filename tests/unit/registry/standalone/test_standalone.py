@@ -350,7 +350,7 @@ def test_plain_files_take_precedence_over_the_placeholders_in_a_dump(container):
     )
     container.mount("import-public/a", "real")
     container.mount("import/b.yaml", "real")
-    assert "has not replaced any configuration" in container.start()
+    assert "b.yaml: it already exists with different content" in container.start()
     assert [container.request("GET", f"/configs/{name}") for name in ("a", "b.yaml")] == [(200, "real")] * 2
 
 
@@ -507,7 +507,9 @@ def test_configurations_from_nacos_prevent_the_first_start_until_an_import_succe
         assert "data from Nacos" not in container.start()
 
 
-@pytest.mark.parametrize("name", ["import.zip", "Import.SQL", "import-dev.zip", "imports"])
+@pytest.mark.parametrize(
+    "name", ["import.zip", "Import.SQL", "import-dev.zip", "imports", "export.zip", "data/import.zip"]
+)
 def test_a_misnamed_import_prevents_the_first_start(container, name):
     container.mount(name, EXPORT)
     assert f"{container.home / name} is not imported" in container.fail()
@@ -531,6 +533,12 @@ def test_conflicting_exports_are_named_and_neither_is_imported(container, files)
     next(container.home.glob("import/2025*")).rename(container.home / "old")
     container.start()
     assert container.request("GET", "/configs/app.yaml?group=G") == (200, "a: 2")
+
+
+def test_a_configuration_that_another_source_overrides_is_named(container):
+    container.mount("import/2025.zip", EXPORT)
+    container.mount("import/2026.sql", SCHEMA + insert("app.yaml", "a: 2"))
+    assert "app.yaml: it already exists with different content" in container.start()
 
 
 def test_a_zip_inside_an_unpacked_export_is_named(container):
