@@ -62,6 +62,8 @@ async def find_unread_namespaces(api: ApiClient, namespaces: Iterable[str]) -> l
     """Return the namespaces that no rule names, and in which no pod is known to run."""
     access = {name: await _fetch_pod_access(api, name) for name in sorted(namespaces)}
     used = await _list_used_namespaces(api) if "same_name" in access.values() else []
+    # The instances in `public` usually belong to clients outside the cluster, so they are no sign of pods.
+    used = [name for name in used if name != DEFAULT_NAMESPACE]
     return [
         name
         for name, pods in access.items()

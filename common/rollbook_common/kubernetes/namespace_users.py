@@ -129,6 +129,16 @@ def has_anonymous_writers(registry_arguments: Collection[str]) -> bool:
     return has_bridge or "--nacos-auth=true" not in registry_arguments
 
 
+def warn_of_shared_default(rules: Collection[str]) -> str:
+    """Return the sentence that must accompany rules that `keep_in_place` has left open, if any."""
+    if str(SHARED_DEFAULT) not in rules:
+        return ""
+    return (
+        f" Omit {SHARED_DEFAULT} unless anonymous clients or the bridge register instances in public, "
+        "because it also lets every pod read the configurations there."
+    )
+
+
 def keep_in_place(
     displaced: Collection[NamespaceUser],
     current: NamespaceRules,

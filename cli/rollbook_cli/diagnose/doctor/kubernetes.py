@@ -32,6 +32,7 @@ from rollbook_common.kubernetes.namespace_users import (
     has_anonymous_writers,
     keep_in_place,
     list_namespace_users,
+    warn_of_shared_default,
 )
 from rollbook_common.program.wording import format_count
 
@@ -145,7 +146,8 @@ async def _check_namespace_rules(kube: KubeApi, registry: dict[str, Any]) -> lis
             "open",
             "namespace rules",
             "there are no rules, so every new Kubernetes namespace shares public with all others",
-            f"Set kubernetesNamespaces to {json.dumps(rules)}, which moves no running workload.",
+            f"Set kubernetesNamespaces to {json.dumps(rules)}, which moves no running workload."
+            + warn_of_shared_default(rules),
         )
     ]
 

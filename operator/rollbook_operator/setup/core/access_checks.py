@@ -10,6 +10,7 @@ from rollbook_common.kubernetes.namespace_users import (
     has_anonymous_writers,
     keep_in_place,
     name_users,
+    warn_of_shared_default,
 )
 from rollbook_operator.setup.core.release import Obstacle
 
@@ -145,14 +146,18 @@ def _check_namespace_rules(plan: Plan, cluster: Cluster, running: Registry) -> I
     current, wanted = running.namespace_rules, plan.wanted.namespace_rules
     if current == wanted:
         return
-    is_open = has_anonymous_writers(running.arguments)
+    # Unless the user has chosen whether to require logins, another check keeps the current setting.
+    has_chosen = "registry.nacos.auth" in plan.explicit
+    is_open = has_anonymous_writers(running.arguments) and (
+        not has_chosen or has_anonymous_writers(plan.wanted.arguments)
+    )
     if displaced := find_displaced(cluster.namespace_users, current, wanted):
         rules = keep_in_place(displaced, current, wanted, keeps_public_open=is_open)
         yield Obstacle(
             "The new kubernetesNamespaces rules would move these objects to other Rollbook namespaces, "
             f"without their callers and records: {name_users(displaced)}. To prevent this, use the rules "
-            f"{rules}. Applications that choose their own Nacos namespace need a rule for it too. "
-            "To move an environment, see docs/guides/access-control.md.",
+            f"{rules}.{warn_of_shared_default(rules)} Applications that choose their own Nacos namespace "
+            "need a rule for it too. To move an environment, see docs/guides/access-control.md.",
             {"kubernetesNamespaces": rules},
         )
     if "kubernetesNamespaces" in plan.explicit:
@@ -164,6 +169,8 @@ def _check_namespace_rules(plan: Plan, cluster: Cluster, running: Registry) -> I
     elif is_open:
         yield Obstacle(
             "kubernetesNamespaces is not set, so its default would reserve Rollbook namespaces for pods. "
-            "Anonymous clients and the bridge could no longer register instances in them.",
+            "Anonymous clients and the bridge could no longer register instances in them. An empty list "
+            "keeps that access, but all pods then continue to share public. If those clients use only "
+            "public, set rules instead.",
             keep,
         )

@@ -208,8 +208,8 @@ class InstallationApi:
                 is_open=settings.auth != "users" and (not settings.needs_identity or shares_services),
                 risk="pods of every Kubernetes namespace share services and configurations",
                 remedy="With authentication on, give each Kubernetes namespace its own Rollbook namespace "
-                "(--kubernetes-namespaces). `rollbook doctor --cluster` prints the kubernetesNamespaces "
-                "rules that do so without moving a running workload.",
+                "(--kubernetes-namespaces), without rules such as *=public/*. If you have no rules yet, "
+                "`rollbook doctor --cluster` prints rules that move no running workload.",
             ),
             SecurityCheck(
                 name="durable storage",

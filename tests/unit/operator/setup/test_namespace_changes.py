@@ -64,7 +64,7 @@ def read_printed_rules(message):
 def upgrade(kube, kube_server):
     """Return a function that runs the setup Job for a change of the rules, and returns its message."""
 
-    async def run_job(current, wanted, *, logins=True):
+    async def run_job(current, wanted, *, logins=True, enables_logins=False):
         kube_server.objects |= {
             "/api/v1/namespaces/platform/persistentvolumeclaims": {"items": []},
             "/api/v1/persistentvolumes": {"metadata": {}, "items": []},
@@ -78,7 +78,7 @@ def upgrade(kube, kube_server):
             release="book",
             name="book",
             helm_record="sh.helm.release.v1.book.v2",
-            stateful_set=make_registry(wanted, logins=logins),
+            stateful_set=make_registry(wanted, logins=logins or enables_logins),
             explicit=frozenset({"kubernetesNamespaces", "registry.nacos.auth"}),
             etcd_members=0,
             classless_claims={},
@@ -198,3 +198,11 @@ async def test_doctor_recommends_the_rules_that_the_job_prints(upgrade, kube, ku
     assert rules == read_printed_rules(await upgrade([], OWN, logins=logins))
     assert await upgrade([], rules, logins=logins) == ""
     assert await read_doctor_advice(kube, kube_server, make_registry(rules)) == ""
+    assert ("lets every pod read" in advice) is not logins
+
+
+async def test_public_is_not_left_open_if_the_same_upgrade_requires_logins(upgrade, kube_server):
+    kube_server.put(make_replica("orders-1"))
+    assert "lets every pod read" in await upgrade([], OWN, logins=False)
+    message = await upgrade([], OWN, logins=False, enables_logins=True)
+    assert read_printed_rules(message) == ["shop=public/*", "*=./*"]
