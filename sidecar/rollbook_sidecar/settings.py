@@ -219,7 +219,8 @@ class SidecarSettings(SidecarTuning):
     )
     subscribe: tuple[str, ...] = setting(
         (),
-        "Comma-separated services to subscribe to at startup, each written as [namespace/][group@@]service.",
+        "Comma-separated services to subscribe to at startup, each written as service, namespace/service, "
+        "group@@service or namespace/group@@service.",
     )
     reread_interval: float = setting(
         30.0,

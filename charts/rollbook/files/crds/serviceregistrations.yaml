@@ -171,7 +171,7 @@ spec:
                     properties:
                       service:
                         type: string
-                        description: Name of the service, written as [namespace/][group@@]name.
+                        description: Name of the service, written as name, namespace/name, group@@name, or namespace/group@@name.
                         minLength: 1
                         maxLength: 771
                       port:
