@@ -114,7 +114,7 @@ def test_a_registry_without_a_volume_does_not_start_empty_after_a_rollback(clust
 
         # Leaving etcd deliberately removes the notice.
         release("delete", "statefulset/rollbook-etcd")
-        upgrade(helm, *SMALL, WITHOUT_VOLUME)
+        upgrade(helm, *SMALL, WITHOUT_VOLUME, "--set=configs.enabled=false")
         assert release(*notice) == ""
         roll_back(helm, 2)
         assert release(*notice) != ""
