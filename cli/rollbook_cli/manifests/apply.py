@@ -152,7 +152,7 @@ async def print_differences(api: ApiClient, files: Sequence[str]) -> bool:
     for change in changes:
         records = (change.present and change.present.record, change.new)
         specs = [{} if record is None else make_spec(record) for record in records]
-        # Content is compared on its own, because its secrets can be found only in its own format.
+        # Compare the content separately, because masking its secrets depends on its format.
         texts = [spec.pop("text", "") for spec in specs]
         _print_diff(change.identity, [format_yaml(spec) if spec else "" for spec in specs], ["yaml", "yaml"])
         types = [await _find_format(api, record, wanted) for record in records]

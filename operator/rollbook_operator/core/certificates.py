@@ -52,7 +52,7 @@ class CertificateBundle:
 def issue_certificate(
     component: str, names: Iterable[str], *, now: dt.datetime, lifetime: dt.timedelta
 ) -> CertificateBundle:
-    """Create a CA and a certificate for the given DNS names, which both expire after ``lifetime``."""
+    """Create a CA and a certificate for the given DNS names. Both expire after ``lifetime``."""
     authority_key = ec.generate_private_key(ec.SECP256R1())
     serial = x509.random_serial_number()
     issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{component}-ca-{serial:x}"[:64])])

@@ -52,7 +52,7 @@ def check_access(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
 
 
 def _read_guarded_values(registry: Registry, *, has_network_policy: bool) -> dict[str, object]:
-    """Return the chart values that produce a registry. A value that is off is false or empty."""
+    """Infer the chart values from a registry's settings. Disabled features are false or empty."""
     networks: dict[str, list[str]] = {}
     for pair in registry.split_flag("shared-networks"):
         namespace, _, network = pair.partition("=")

@@ -191,7 +191,7 @@ class Cluster:
 
 
 class Obstacle(NamedTuple):
-    """A reason to stop. ``keep`` maps the paths of chart values to the values that avoid it."""
+    """A problem that blocks the release. ``keep`` contains the chart values that avoid it, by path."""
 
     text: str
     keep: Mapping[str, object] = {}

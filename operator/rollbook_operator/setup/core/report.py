@@ -22,7 +22,7 @@ def find_obstacles(plan: Plan, cluster: Cluster) -> list[Obstacle]:
 
 
 def describe_obstacles(obstacles: Sequence[Obstacle]) -> str:
-    """List the obstacles, followed by one values file that avoids as many of them as possible.
+    """Format the obstacles as an error message that ends with the suggested chart values.
 
     Helm 4 prints the text as one line, with its line breaks and double quotes escaped. Commands and values
     must therefore contain neither, so that they can still be copied.

@@ -69,7 +69,7 @@ class RelayedPod(NamedTuple):
         return [] if self.is_restricted and is_loopback_host(self.ip) else [self.ip]
 
     def resolve_namespace(self, requested: str) -> str:
-        """Return the pod's namespace if a request names the default one, which clients spell in two ways."""
+        """Replace the default Nacos namespace, which is empty or ``public``, with the pod's namespace."""
         is_default = requested.strip() in {"", DEFAULT_NAMESPACE}
         return self.namespace if is_default and self.namespace != DEFAULT_NAMESPACE else requested
 

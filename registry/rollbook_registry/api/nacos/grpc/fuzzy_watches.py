@@ -118,7 +118,7 @@ class FuzzyWatcher(Generic[K, P]):
             self._push(*self._watches.make_sync(sync, {}))
 
     def _spell(self, key: K, text: str) -> K:
-        """Return a name in the namespace that a pattern uses, because the client ignores any other name."""
+        """Return the key with the namespace that the client asked for. Clients ignore other namespaces."""
         if key.namespace == self.default_namespace and _split_pattern(text)[0] == DEFAULT_NAMESPACE:
             return key._replace(namespace=DEFAULT_NAMESPACE)
         return key
