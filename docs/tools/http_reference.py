@@ -18,8 +18,8 @@ from markdown import Extension, Markdown
 from markdown.preprocessors import Preprocessor
 
 from rollbook.errors import HTTP_STATUS_BY_CODE, PROBLEM_CONTENT_TYPE
-from rollbook_registry.api.http.declarations.old_names import OLD_PATHS
-from rollbook_registry.api.http.declarations.openapi import build_openapi_document
+from rollbook_registry.api.declarations.old_names import OLD_PATHS
+from rollbook_registry.api.declarations.openapi import build_openapi_document
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 

@@ -13,9 +13,9 @@ from rollbook.patterns import matches_wildcards
 from rollbook.selector import parse_selector
 from rollbook_common.net.browser_origin import is_allowed_host
 from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
-from rollbook_registry.api.http.serving.fast_path import FastPath
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.api.nacos.service_names import parse_cluster_filter, parse_service_key
+from rollbook_registry.api.serving.fast_path import FastPath
 from rollbook_sidecar.proxy.core.request_target import parse_request_target
 
 WIDE = "\U00020000"  # a letter that Python stores in four bytes

@@ -12,9 +12,9 @@ import msgspec
 from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.context import ApiContext
-from rollbook_registry.api.http.serving.long_polls import LongPolls
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.api.nacos.client_problems import find_client_problems
+from rollbook_registry.api.serving.long_polls import LongPolls
 from rollbook_registry.api.sessions.connections import SessionServer
 from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.service_roles import ServiceAccess

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from rollbook_registry.api.declarations.old_names import add_old_paths
+from rollbook_registry.api.declarations.openapi import add_openapi_route
 from rollbook_registry.api.http.accounts.roles import RolesApi
 from rollbook_registry.api.http.accounts.user_sessions import UserSessionsApi
 from rollbook_registry.api.http.accounts.users import UsersApi
@@ -14,8 +16,6 @@ from rollbook_registry.api.http.configs.proposals import ProposalsApi
 from rollbook_registry.api.http.configs.read_and_publish import ConfigsApi
 from rollbook_registry.api.http.configs.rollouts import RolloutsApi
 from rollbook_registry.api.http.configs.search import ConfigSearchApi
-from rollbook_registry.api.http.declarations.old_names import add_old_paths
-from rollbook_registry.api.http.declarations.openapi import add_openapi_route
 from rollbook_registry.api.http.installation import InstallationApi
 from rollbook_registry.api.http.metrics_and_probes import MonitoringApi
 from rollbook_registry.api.http.records.authorization import RecordAuthorizer
@@ -29,9 +29,9 @@ from rollbook_registry.api.http.services.namespace_instances import NamespaceIns
 from rollbook_registry.api.http.services.outages import OutagesApi
 from rollbook_registry.api.http.services.prometheus_targets import PrometheusDiscoveryApi
 from rollbook_registry.api.http.services.quota_check import QuotaCheckApi
-from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY
-from rollbook_registry.api.http.serving.service_access import protect_routes
 from rollbook_registry.api.http.timeline import TimelineApi
+from rollbook_registry.api.serving.middleware import ERROR_ENCODERS_KEY
+from rollbook_registry.api.serving.service_access import protect_routes
 from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.lazy_loading import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
 from rollbook_registry.incidents.timeline import TimelineReader
@@ -39,7 +39,7 @@ from rollbook_registry.incidents.timeline import TimelineReader
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook_registry.api.http.declarations.route_types import Route
+    from rollbook_registry.api.declarations.route_types import Route
     from rollbook_registry.app.components import RegistryComponents
     from rollbook_registry.replication.replicator import Replication
 

@@ -12,13 +12,13 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, GRPC_SUBPROTOCOL, HTTP_SUBPROTOCOL
 from rollbook_registry.api.http.audit_events import audit_fast_path, audit_requests
-from rollbook_registry.api.http.serving.aiohttp_routes import make_aiohttp_route
-from rollbook_registry.api.http.serving.fast_path import FastPath
-from rollbook_registry.api.http.serving.middleware import make_application
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.api.nacos.relay_restarts import renew_leases_of_ready_pods
 from rollbook_registry.api.nacos.relay_server import RelayServer
+from rollbook_registry.api.serving.aiohttp_routes import make_aiohttp_route
+from rollbook_registry.api.serving.fast_path import FastPath
+from rollbook_registry.api.serving.middleware import make_application
 from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.app.empty_store_guard import StoreGuard
 from rollbook_registry.app.out_of_service import probe_store, turn_clients_away
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook_registry.api.http.declarations.route_types import Route
+    from rollbook_registry.api.declarations.route_types import Route
     from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
     from rollbook_registry.api.nacos.http.router import NacosHttpApi
     from rollbook_registry.api.rebalancing import Rebalancer

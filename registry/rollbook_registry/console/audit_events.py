@@ -9,7 +9,7 @@ import re
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
-from rollbook_registry.api.http.audit_events import format_target
+from rollbook_registry.api.serving.auditing import format_target
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.audit import AuditedRequest

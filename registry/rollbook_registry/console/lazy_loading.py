@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook_registry.api.http.serving.middleware import (
+from rollbook_registry.api.serving.middleware import (
     AUTHENTICATOR_KEY,
     authenticate_request,
     make_problem_response,

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import check_namespace
 from rollbook.phrases import gettext_noop
-from rollbook_registry.api.http.serving.readable_namespaces import find_readable_namespaces
-from rollbook_registry.api.http.serving.service_access import prepare_filter
+from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
+from rollbook_registry.api.serving.service_access import prepare_filter
 from rollbook_registry.console.framework.action_form import (
     Action,
     check_name_is_free,

@@ -15,7 +15,7 @@ from aiohttp import web
 from rollbook import __version__
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
-from rollbook_registry.api.http.serving.middleware import (
+from rollbook_registry.api.serving.middleware import (
     AUTHENTICATOR_KEY,
     IDENTITY_KEY,
     authenticate_request,

@@ -9,7 +9,7 @@ import click
 from aiohttp import web
 
 from rollbook_common.program.wording import format_count
-from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY, make_problem_response
+from rollbook_registry.api.serving.middleware import ERROR_ENCODERS_KEY, make_problem_response
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
@@ -20,7 +20,7 @@ from rollbook_registry.transport.core.connection_limits import HttpPortKind
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook_registry.api.http.declarations.route_types import Route
+    from rollbook_registry.api.declarations.route_types import Route
     from rollbook_registry.auth.authenticator import Authenticator
     from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 

@@ -15,7 +15,7 @@ from tests.support.registry.fixtures import (
 from tests.support.storage.backup_sites import site
 from tests.support.timeouts import NEVER
 
-from rollbook_registry.api.http.serving.long_polls import LongPolls
+from rollbook_registry.api.serving.long_polls import LongPolls
 
 __all__ = [
     "connect",

@@ -13,17 +13,16 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey, parse_instance_key
-from rollbook.model.identifiers import format_instance_key as format_key
-from rollbook_registry.api.http.declarations.dry_run import DRY_RUN
-from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.dry_run import DRY_RUN
+from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_registry.api.serving.auditing import ROUTINE_ACTIONS, audit_reply, format_target
 from rollbook_registry.auth.audit import AuditedRequest
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.http.declarations.route_types import (
+    from rollbook_registry.api.declarations.route_types import (
         FastPathReply,
         ImmediateHandler,
         ParameterValues,
@@ -71,24 +70,6 @@ ACTIONS: Final = {
 }
 """The action of each write route. It is empty if the route is never audited."""
 
-ROUTINE_ACTIONS: Final = frozenset({"instance.register", "instance.remove"})
-"""Audited only if they are denied, write a durable record, or remove another client's instance."""
-
-
-def format_target(names: Mapping[str, str]) -> str:
-    """Name the object of an action, given parameters that are named as in the native API."""
-    namespace, group = names.get("namespace") or DEFAULT_NAMESPACE, names.get("group") or DEFAULT_GROUP
-    if "service" in names:
-        service, key = ServiceKey(namespace, group, names["service"]), names.get("key")
-        if not key:
-            return str(service)
-        with contextlib.suppress(Problem):
-            key = format_key(**parse_instance_key(key)._asdict())
-        return f"{service}/{key}"
-    if "dataId" in names:
-        return f"{namespace}/{group}/{names['dataId']}"
-    return names.get("username") or names.get("name") or names.get("role") or names.get("namespace", "")
-
 
 def describe_route(
     audited: AuditedRequest, line: str, path: Mapping[str, str], query: Mapping[str, str]
@@ -121,14 +102,6 @@ async def audit_requests(
         # A handler sets the status itself if its protocol reports errors in a successful response.
         audited.status = max(audited.status, response.status)
         return response
-
-
-async def audit_reply(audited: AuditedRequest, pending: Awaitable[HttpReply]) -> HttpReply:
-    """Audit a change on the fast path, which passes denied requests on to aiohttp."""
-    with audited:
-        reply = await pending
-        audited.status = reply.status
-        return reply
 
 
 def audit_fast_path(route: Route) -> Route:

@@ -12,8 +12,8 @@ from rollbook_common.api.encryption import NO_KEY
 from rollbook_common.api.installation import InstallationReport, SecurityCheck
 from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPACE
 from rollbook_common.program.pacing import select_paced
-from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
-from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Role
 from rollbook_registry.configs.core.records import CONFIG_TEXTS, find_unreadable_configs
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_common.api.installation import BackupStatus, SidecarCounts
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy

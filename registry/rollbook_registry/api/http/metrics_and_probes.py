@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from rollbook_common.program.metrics_format import encode_metrics
-from rollbook_registry.api.http.declarations.route_types import TEXT, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import TEXT, ResponseSpec, Route
+from rollbook_registry.api.serving.prometheus_formats import make_metrics_response
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.runtime.availability import Availability
     from rollbook_registry.runtime.metrics import MetricsRegistry
@@ -25,11 +25,6 @@ _HEALTHY: Final = ResponseSpec(status=200, description="The check passed.", type
 _UNHEALTHY: Final = ResponseSpec(
     status=503, description="The check failed. The body contains the reason.", type=str, content_type=TEXT
 )
-
-
-def make_metrics_response(metrics: MetricsRegistry, request: web.Request) -> web.Response:
-    body, content_type = encode_metrics(metrics, ",".join(request.headers.getall("Accept", ())))
-    return web.Response(body=body, headers={"Content-Type": content_type})
 
 
 class MonitoringApi:

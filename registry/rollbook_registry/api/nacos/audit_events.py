@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_CLUSTER, format_url_host
-from rollbook_registry.api.http.audit_events import ROUTINE_ACTIONS, format_target
 from rollbook_registry.api.nacos.service_names import parse_service_key
+from rollbook_registry.api.serving.auditing import ROUTINE_ACTIONS, format_target
 from rollbook_registry.auth.audit import MAX_TEXT_LENGTH, AuditedRequest
 
 if TYPE_CHECKING:

@@ -19,8 +19,8 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_client_ip, check
 from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.kubernetes.interrupted_starts import PERIODS_FIELD
 from rollbook_common.net import nacos_relay as relay
-from rollbook_registry.api.http.serving.middleware import authenticate_request
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod
+from rollbook_registry.api.serving.middleware import authenticate_request
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.configs.core.gray_release_matching import read_start_time

@@ -26,7 +26,6 @@ from rollbook_common.nacos.messages import GO_USER_AGENT, PYTHON_USER_AGENT
 from rollbook_common.nacos.split_weights import SplitWeights, pad_dubbo_timestamp
 from rollbook_common.nacos_client.copy_marks import is_native
 from rollbook_common.program.pausable_computations import finish_steps, split_into_steps
-from rollbook_registry.api.http.services.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.instance_normalization import (
     ID_GENERATOR_KEY,
@@ -34,6 +33,7 @@ from rollbook_registry.api.nacos.instance_normalization import (
     simple_instance_id,
 )
 from rollbook_registry.api.nacos.spring_splits import repeat_entries
+from rollbook_registry.api.serving.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.naming.model.overrides import instance_ref
 

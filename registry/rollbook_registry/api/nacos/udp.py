@@ -21,10 +21,10 @@ from rollbook.model.identifiers import format_url_host
 from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, MAY_IGNORE_WEIGHTS
 from rollbook_common.nacos.messages import GO_USER_AGENT
 from rollbook_common.nacos.split_weights import is_spring_instance
-from rollbook_registry.api.http.services.list_cache import LARGE_LIST_INSTANCES
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery, digest_encoded_list
+from rollbook_registry.api.serving.list_cache import LARGE_LIST_INSTANCES
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
 from rollbook_registry.discovery.subscriptions.subscriber_reports import (
     ClientSubscription,

@@ -25,7 +25,7 @@ from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT, UNKNOWN_SUPPORT, ZERO_ONLY
 from rollbook_common.program.pacing import run_slice
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
-from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
 from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
 from rollbook_registry.api.sessions.core.client_description import (
     UNDESCRIBED,
@@ -58,8 +58,8 @@ if TYPE_CHECKING:
     from rollbook_common.api.installation import SidecarCounts
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.auth.revocation import CredentialWatch, Revocations

@@ -36,7 +36,7 @@ from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.secret_masking import MASK
 from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_common.configs.text_merge import CONFLICT_END, CONFLICT_START, merge_texts
-from rollbook_registry.api.http.configs.parameters_and_etags import split_names
+from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.configs.core.proposal_rules import make_no_proposal_error
 from rollbook_registry.configs.core.records import FORMAL, PROPOSAL, HistoryKey, VersionKey, check_gray_name

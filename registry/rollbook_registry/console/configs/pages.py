@@ -16,8 +16,8 @@ from rollbook.phrases import Phrase
 from rollbook_common.configs.formats import select_format
 from rollbook_common.program.pacing import paced, run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
-from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.api.nacos.http.configs.zip_exports import (
     ConfigExporter,
     Export,

@@ -17,10 +17,10 @@ from multidict import CIMultiDict
 
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook_registry.api.declarations.api_request import ApiRequest, make_large_body_error
+from rollbook_registry.api.declarations.route_types import TEXT
 from rollbook_registry.api.http.audit_events import describe_route
-from rollbook_registry.api.http.declarations.api_request import ApiRequest, make_large_body_error
-from rollbook_registry.api.http.declarations.route_types import TEXT
-from rollbook_registry.api.http.serving.middleware import CONTEXT_KEY
+from rollbook_registry.api.serving.middleware import CONTEXT_KEY
 from rollbook_registry.auth.audit import AuditedRequest, get_audited_request
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY
 from rollbook_registry.storage.core.preconditions import compute_etag
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.http.declarations.route_types import Route
+    from rollbook_registry.api.declarations.route_types import Route
     from rollbook_registry.auth.core.identity import ClientIdentity
 
 PASSWORD_PLACEHOLDER: Final = "\N{BULLET}password\N{BULLET}"  # noqa: S105  # not a real password

@@ -10,8 +10,8 @@ from rollbook_registry.api.context import ApiContext
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_registry.api.http.declarations.route_types import Route
-    from rollbook_registry.api.http.serving.long_polls import LongPolls
+    from rollbook_registry.api.declarations.route_types import Route
+    from rollbook_registry.api.serving.long_polls import LongPolls
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.role_management import RoleService

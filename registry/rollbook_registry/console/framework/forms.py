@@ -21,8 +21,8 @@ from rollbook.model.limits import (
     request_too_large,
 )
 from rollbook.phrases import Phrase
-from rollbook_registry.api.http.serving.middleware import read_limited_body
 from rollbook_registry.api.percent_encoding import decode_form_value
+from rollbook_registry.api.serving.middleware import read_limited_body
 from rollbook_registry.console.framework.api_calls import PASSWORD_PLACEHOLDER
 
 if TYPE_CHECKING:

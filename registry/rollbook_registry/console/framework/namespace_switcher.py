@@ -10,7 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, unquote, urlencode
 
-from rollbook_registry.api.http.serving.readable_namespaces import find_readable_namespaces
+from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -27,7 +27,7 @@ from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
 from rollbook.phrases import Phrase
-from rollbook_registry.api.http.serving.middleware import AUTHENTICATOR_KEY
+from rollbook_registry.api.serving.middleware import AUTHENTICATOR_KEY
 from rollbook_registry.auth.audit import AuditedRequest
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Login

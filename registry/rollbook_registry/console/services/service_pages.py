@@ -30,7 +30,7 @@ from rollbook_common.api.config_search import ConfigMatches
 from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.http.configs.clients import collect_deliveries
 from rollbook_registry.api.http.services.diagnostics import collect_rejections
-from rollbook_registry.api.http.serving.service_access import prepare_filter
+from rollbook_registry.api.serving.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors
 from rollbook_registry.configs.content_search import ContentSearch
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern

@@ -32,7 +32,7 @@ from rollbook import Client, protocol
 from rollbook_bridge.app import BridgeApp
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_cli.configs import rollout_release
-from rollbook_registry.api.http.serving.aiohttp_routes import HttpApiRequest
+from rollbook_registry.api.serving.aiohttp_routes import HttpApiRequest
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.incidents.core import pod_health
 from rollbook_sidecar.app import Sidecar

@@ -17,7 +17,7 @@ from rollbook.errors import Problem
 from rollbook.model.records import RESOURCE_METADATA_KEY
 from rollbook_bridge.services.remote_connection_pool import decode_instance
 from rollbook_common.nacos.messages import GrpcInstance
-from rollbook_registry.api.http.services import list_cache
+from rollbook_registry.api.serving import list_cache
 
 pytestmark = pytest.mark.slow
 

@@ -20,7 +20,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook_cli.commands import main
 from rollbook_common.api.failure_reasons import MAX_REASON_LENGTH
-from rollbook_registry.api.http.serving.aiohttp_routes import HttpApiRequest
+from rollbook_registry.api.serving.aiohttp_routes import HttpApiRequest
 from rollbook_registry.api.sessions.core.config_subscriptions import ConfigServices, SessionConfigs
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.configs.core import delivery_status

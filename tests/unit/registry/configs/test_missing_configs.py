@@ -19,7 +19,7 @@ from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.diagnose.doctor.registry.configs import check_deliveries, check_mismatches
 from rollbook_common.api.config_delivery import ConfigMismatches
 from rollbook_registry.api.http.configs import clients
-from rollbook_registry.api.http.serving.aiohttp_routes import HttpApiRequest
+from rollbook_registry.api.serving.aiohttp_routes import HttpApiRequest
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, ClientIdentity, Role
 from rollbook_registry.configs import config_center
 from rollbook_registry.configs.core.listener_reports import ListeningReport, TextCount

@@ -23,16 +23,16 @@ from rollbook.model.identifiers import (
 from rollbook.model.limits import MAX_DESCRIPTION_LENGTH
 from rollbook.patterns import WILDCARD
 from rollbook.phrases import Phrase, gettext_noop
-from rollbook_registry.api.http.declarations import schemas
-from rollbook_registry.api.http.declarations.dry_run import allow_dry_run
-from rollbook_registry.api.http.declarations.route_types import (
+from rollbook_registry.api.declarations import schemas
+from rollbook_registry.api.declarations.dry_run import allow_dry_run
+from rollbook_registry.api.declarations.route_types import (
     RequestBody,
     ResponseSpec,
     Route,
     RouteParameter,
 )
-from rollbook_registry.api.http.serving.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
+from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.identity import ClientIdentity, Role, make_user_identity
 from rollbook_registry.auth.core.role_records import (
@@ -46,8 +46,8 @@ from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNA
 from rollbook_registry.storage.core.preconditions import IF_MATCH, Precondition, compute_etag
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.config_access import ConfigAccess
     from rollbook_registry.auth.core.identity import PrivilegedAccounts

@@ -8,18 +8,18 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.api.responses import EndedSessions
-from rollbook_registry.api.http.declarations import schemas
-from rollbook_registry.api.http.declarations.parameters import make_boolean_parameter
-from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route, RouteParameter
-from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.declarations import schemas
+from rollbook_registry.api.declarations.parameters import make_boolean_parameter
+from rollbook_registry.api.declarations.route_types import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, MAX_EXTERNAL_NAME_LENGTH
 from rollbook_registry.auth.core.user_records import USERNAME_PATTERN
 from rollbook_registry.auth.session_management import ACCEPTED_NAMES, check_person_name
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.session_management import SessionService
 

@@ -11,22 +11,22 @@ from rollbook.errors import Problem, missing_value
 from rollbook.phrases import Phrase
 from rollbook_common.api.responses import UserList, UserShown
 from rollbook_common.program.pacing import paced
-from rollbook_registry.api.http.accounts.roles import ROLE
-from rollbook_registry.api.http.declarations import schemas
-from rollbook_registry.api.http.declarations.route_types import (
+from rollbook_registry.api.declarations import schemas
+from rollbook_registry.api.declarations.route_types import (
     RequestBody,
     ResponseSpec,
     Route,
     RouteParameter,
 )
-from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.http.accounts.roles import ROLE
+from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.role_records import MAX_ROLES
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.role_management import RoleService
     from rollbook_registry.auth.user_management import UserService

@@ -22,15 +22,15 @@ from rollbook.model.config_responses import (
 from rollbook.model.configs import BETA, MAX_GRAY_IPS, ConfigKey
 from rollbook_common.api.config_delivery import DELIVERED, ConfigMismatch, ConfigMismatches
 from rollbook_common.program.pacing import paced, select_paced
+from rollbook_registry.api.declarations import parameters
+from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.configs.client_evidence import add_evidence
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     KEY_PARAMETERS,
     authorize_config_request,
     build_config_key,
 )
-from rollbook_registry.api.http.declarations import parameters
-from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
-from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.permissions import check_is_administrator
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener_reports import (
         ConfigClientState,

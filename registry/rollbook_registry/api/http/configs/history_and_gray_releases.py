@@ -29,6 +29,10 @@ from rollbook.model.identifiers import (
     check_namespace,
 )
 from rollbook_common.configs.formats import select_format
+from rollbook_registry.api.declarations import schemas
+from rollbook_registry.api.declarations.dry_run import allow_dry_run
+from rollbook_registry.api.declarations.parameters import split_names
+from rollbook_registry.api.declarations.route_types import TEXT, ResponseSpec, Route, RouteParameter
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     DATA_ID,
     KEY_PARAMETERS,
@@ -45,12 +49,8 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     make_config_reply,
     make_write_condition,
     read_config_text,
-    split_names,
 )
-from rollbook_registry.api.http.declarations import schemas
-from rollbook_registry.api.http.declarations.dry_run import allow_dry_run
-from rollbook_registry.api.http.declarations.route_types import TEXT, ResponseSpec, Route, RouteParameter
-from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.audit import audit_as
 from rollbook_registry.configs.core.records import FORMAL, GrayRule, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.core.write_preconditions import require_md5
@@ -59,8 +59,8 @@ from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig

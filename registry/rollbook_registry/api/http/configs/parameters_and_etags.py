@@ -35,8 +35,9 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.limits import CONTENT_LIMIT, MAX_CONFIG_BYTES
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
-from rollbook_registry.api.http.declarations import parameters, schemas
-from rollbook_registry.api.http.declarations.route_types import (
+from rollbook_registry.api.declarations import parameters, schemas
+from rollbook_registry.api.declarations.parameters import split_names
+from rollbook_registry.api.declarations.route_types import (
     TEXT,
     HttpReply,
     RequestBody,
@@ -54,8 +55,8 @@ from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, che
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
@@ -228,10 +229,6 @@ KEY_PARAMETERS: Final[tuple[RouteParameter[Any], ...]] = (DATA_ID, parameters.NA
 
 def build_config_key(values: ParameterValues) -> ConfigKey:
     return ConfigKey(values[parameters.NAMESPACE], values[GROUP], values[DATA_ID])
-
-
-def split_names(text: str) -> tuple[str, ...]:
-    return tuple(name.strip() for name in text.split(",") if name.strip())
 
 
 def build_details(values: ParameterValues, encrypted_data_key: str | None = None) -> ConfigDetails:

@@ -9,6 +9,8 @@ from aiohttp import web
 from rollbook.errors import missing_value
 from rollbook.model.config_responses import ConfigInfo, Proposal, ProposalInfo, ProposalList
 from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER
+from rollbook_registry.api.declarations.parameters import NAMESPACE_FILTER, make_integer_parameter
+from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     KEY_PARAMETERS,
     NOTE,
@@ -23,16 +25,14 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     parse_etag,
     read_config_text,
 )
-from rollbook_registry.api.http.declarations.parameters import NAMESPACE_FILTER, make_integer_parameter
-from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
-from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.configs.core.write_request import ConfigDetails
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.write_request import Author
 

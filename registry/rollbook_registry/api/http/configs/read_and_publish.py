@@ -33,6 +33,17 @@ from rollbook.model.identifiers import (
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.patterns import WILDCARD, check_name_pattern
 from rollbook_common.program.pacing import run_paced
+from rollbook_registry.api.declarations import parameters, schemas
+from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body
+from rollbook_registry.api.declarations.dry_run import allow_dry_run
+from rollbook_registry.api.declarations.parameters import split_names
+from rollbook_registry.api.declarations.route_types import (
+    HttpReply,
+    RequestBody,
+    ResponseSpec,
+    Route,
+    RouteParameter,
+)
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     DATA_ID,
     DETAIL_PARAMETERS,
@@ -55,22 +66,11 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     make_write_condition,
     parse_etag,
     read_config_text,
-    split_names,
 )
-from rollbook_registry.api.http.declarations import parameters, schemas
-from rollbook_registry.api.http.declarations.api_request import ApiRequest, decode_json_body
-from rollbook_registry.api.http.declarations.dry_run import allow_dry_run
-from rollbook_registry.api.http.declarations.route_types import (
-    HttpReply,
-    RequestBody,
-    ResponseSpec,
-    Route,
-    RouteParameter,
-)
-from rollbook_registry.api.http.serving.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.http.serving.long_polls import has_disconnected
-from rollbook_registry.api.http.serving.middleware import dump_json, make_json_response
 from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES, check_json_size
+from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
+from rollbook_registry.api.serving.long_polls import has_disconnected
+from rollbook_registry.api.serving.middleware import dump_json, make_json_response
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient, make_client_id
@@ -87,8 +87,8 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.http.declarations.route_types import ImmediateHandler, ParameterValues
-    from rollbook_registry.api.http.serving.long_polls import LongPolls
+    from rollbook_registry.api.declarations.route_types import ImmediateHandler, ParameterValues
+    from rollbook_registry.api.serving.long_polls import LongPolls
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig

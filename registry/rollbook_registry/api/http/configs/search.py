@@ -8,10 +8,10 @@ from urllib.parse import unquote
 from rollbook.errors import bad_size, missing_value
 from rollbook.patterns import WILDCARD
 from rollbook_common.api.config_search import ConfigMatches
+from rollbook_registry.api.declarations import parameters
+from rollbook_registry.api.declarations.route_types import ResponseSpec, Route, RouteParameter
 from rollbook_registry.api.http.configs.read_and_publish import AFTER, GROUP_PATTERN
-from rollbook_registry.api.http.declarations import parameters
-from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route, RouteParameter
-from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.configs.content_search import ContentSearch
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted
@@ -19,8 +19,8 @@ from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrup
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
 
 MATCHES_PER_PAGE: Final = 1000

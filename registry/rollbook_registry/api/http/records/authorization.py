@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.api_request import ApiRequest
     from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 

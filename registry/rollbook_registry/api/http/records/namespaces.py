@@ -12,13 +12,13 @@ from rollbook.model.cluster_claim import CLAIM_NAMESPACE, CLUSTER_HEADER
 from rollbook_common.api.responses import Namespaces, NamespaceShown, PodAccess
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
-from rollbook_registry.api.http.declarations import parameters
-from rollbook_registry.api.http.declarations.route_types import RequestBody, Route
+from rollbook_registry.api.declarations import parameters
+from rollbook_registry.api.declarations.route_types import RequestBody, Route
 from rollbook_registry.api.http.records.route_builders import Description, read_route, write_route
-from rollbook_registry.api.http.serving.json_stream import make_list_response
-from rollbook_registry.api.http.serving.middleware import make_json_response
-from rollbook_registry.api.http.serving.readable_namespaces import find_readable_namespaces
-from rollbook_registry.api.http.serving.service_access import prepare_filter
+from rollbook_registry.api.serving.json_stream import make_list_response
+from rollbook_registry.api.serving.middleware import make_json_response
+from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
+from rollbook_registry.api.serving.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
 from rollbook_registry.naming.model.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
@@ -28,8 +28,8 @@ from rollbook_registry.storage.core.preconditions import Precondition, compute_e
 
 if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.discovery.record_writer import RecordWriter

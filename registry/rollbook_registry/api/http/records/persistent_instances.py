@@ -9,10 +9,10 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.api.responses import PersistentInstanceListed, PersistentInstances
-from rollbook_registry.api.http.declarations import parameters
+from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.http.records.route_builders import read_route, write_route
-from rollbook_registry.api.http.serving.json_stream import make_list_response
-from rollbook_registry.api.http.serving.service_access import find_service_filter, read_precondition
+from rollbook_registry.api.serving.json_stream import make_list_response
+from rollbook_registry.api.serving.service_access import find_service_filter, read_precondition
 from rollbook_registry.auth.audit import present_record
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
     from rollbook.model.records import PersistentInstance
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues, Route
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues, Route
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
     from rollbook_registry.discovery.record_writer import RecordWriter
     from rollbook_registry.storage.core.record_kind import RecordChange

@@ -9,13 +9,13 @@ import msgspec
 from aiohttp import web
 
 from rollbook.model.limits import MAX_DESCRIPTION_LENGTH
-from rollbook_registry.api.http.declarations import parameters, schemas
-from rollbook_registry.api.http.declarations.api_request import ApiRequest
-from rollbook_registry.api.http.declarations.dry_run import allow_dry_run
-from rollbook_registry.api.http.declarations.route_types import RequestBody, ResponseSpec, Route
+from rollbook_registry.api.declarations import parameters, schemas
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.dry_run import allow_dry_run
+from rollbook_registry.api.declarations.route_types import RequestBody, ResponseSpec, Route
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues, RouteParameter
+    from rollbook_registry.api.declarations.route_types import ParameterValues, RouteParameter
 
 Handler = Callable[[ApiRequest, "ParameterValues"], Awaitable[web.StreamResponse]]
 

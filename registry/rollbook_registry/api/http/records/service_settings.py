@@ -19,21 +19,21 @@ from rollbook.model.records import (
     check_service_settings,
 )
 from rollbook.model.traffic_split import MAX_SUBSETS, Subset
-from rollbook_registry.api.http.declarations import parameters, schemas
-from rollbook_registry.api.http.declarations.route_types import RequestBody, Route
+from rollbook_registry.api.declarations import parameters, schemas
+from rollbook_registry.api.declarations.route_types import RequestBody, Route
 from rollbook_registry.api.http.records.authorization import is_operator_request
 from rollbook_registry.api.http.records.route_builders import Metadata, read_route, write_route
-from rollbook_registry.api.http.serving.json_stream import make_list_response
-from rollbook_registry.api.http.serving.middleware import make_json_response
-from rollbook_registry.api.http.serving.service_access import find_service_filter, read_precondition
+from rollbook_registry.api.serving.json_stream import make_list_response
+from rollbook_registry.api.serving.middleware import make_json_response
+from rollbook_registry.api.serving.service_access import find_service_filter, read_precondition
 from rollbook_registry.auth.audit import present_record
 from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
     from rollbook_registry.discovery.record_writer import RecordWriter
     from rollbook_registry.storage.record_service import RecordService

@@ -25,12 +25,12 @@ from rollbook_common.api.responses import (
 from rollbook_common.api.split_callers import SplitCallers
 from rollbook_common.program.pacing import paced, run_paced
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
-from rollbook_registry.api.http.declarations import parameters
-from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
-from rollbook_registry.api.http.serving.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.http.serving.middleware import make_json_response
-from rollbook_registry.api.http.serving.service_access import find_service_filter
+from rollbook_registry.api.declarations import parameters
+from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
 from rollbook_registry.api.rejected_clients import merge_rejections
+from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
+from rollbook_registry.api.serving.middleware import make_json_response
+from rollbook_registry.api.serving.service_access import find_service_filter
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.discovery.private_reports import describe_private_instances
 from rollbook_registry.naming.reports.drift import find_drifting_pods
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.reports.event_history import PastEvent
     from rollbook_registry.replication.replicator import Replication

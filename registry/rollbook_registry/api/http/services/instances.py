@@ -30,17 +30,17 @@ from rollbook.model.limits import MAX_BODY_BYTES, METADATA_LIMIT
 from rollbook.model.records import Check, PersistentInstance, validate_health_check
 from rollbook_common.api.responses import RegistrationResult
 from rollbook_common.program.pacing import select_paced
-from rollbook_registry.api.http.declarations import parameters, schemas
-from rollbook_registry.api.http.declarations.api_request import ApiRequest, decode_json_body
-from rollbook_registry.api.http.declarations.dry_run import DRY_RUN, allow_dry_run
-from rollbook_registry.api.http.declarations.route_types import HttpReply, RequestBody, ResponseSpec, Route
-from rollbook_registry.api.http.services.list_cache import ServiceListCache
-from rollbook_registry.api.http.serving.json_stream import make_large_response
-from rollbook_registry.api.http.serving.middleware import (
+from rollbook_registry.api.declarations import parameters, schemas
+from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body
+from rollbook_registry.api.declarations.dry_run import DRY_RUN, allow_dry_run
+from rollbook_registry.api.declarations.route_types import HttpReply, RequestBody, ResponseSpec, Route
+from rollbook_registry.api.serving.json_stream import make_large_response
+from rollbook_registry.api.serving.list_cache import ServiceListCache
+from rollbook_registry.api.serving.middleware import (
     dump_json,
     make_json_response,
 )
-from rollbook_registry.api.http.serving.service_access import find_service_filter
+from rollbook_registry.api.serving.service_access import find_service_filter
 from rollbook_registry.auth.audit import audit_as, get_audited_request, name_registrant, note_effect
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.model.events import EventReason
@@ -51,13 +51,13 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.declarations.route_types import (
+    from rollbook_registry.api.declarations.route_types import (
         FastPathReply,
         ImmediateHandler,
         ParameterValues,
     )
     from rollbook_registry.api.http.records.persistent_instances import PersistentInstancesApi
-    from rollbook_registry.api.http.serving.long_polls import LongPolls
+    from rollbook_registry.api.serving.long_polls import LongPolls
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.catalog import Catalog
 

@@ -8,12 +8,12 @@ from rollbook.model import ServiceList
 from rollbook.patterns import Pattern
 from rollbook_common.program.pacing import run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
-from rollbook_registry.api.http.declarations import parameters
-from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
-from rollbook_registry.api.http.services.list_cache import ServiceListCache
+from rollbook_registry.api.declarations import parameters
+from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.services.prometheus_targets import GROUP_PATTERN, SERVICE_PATTERN
-from rollbook_registry.api.http.serving.json_stream import send_json_array
-from rollbook_registry.api.http.serving.service_access import find_service_filter
+from rollbook_registry.api.serving.json_stream import send_json_array
+from rollbook_registry.api.serving.list_cache import ServiceListCache
+from rollbook_registry.api.serving.service_access import find_service_filter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from rollbook.filters import InstanceFilter
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
 
 
 class NamespaceInstancesApi:

@@ -6,7 +6,6 @@ because Prometheus keeps its existing targets when a refresh fails.
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -22,27 +21,24 @@ from rollbook.model.identifiers import (
     ServiceKey,
 )
 from rollbook.patterns import WILDCARD, Pattern, check_group_pattern, check_service_pattern
-from rollbook_registry.api.http.declarations import parameters
-from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route, RouteParameter
-from rollbook_registry.api.http.serving.json_stream import send_json_array
-from rollbook_registry.api.http.serving.service_access import find_service_filter
+from rollbook_registry.api.declarations import parameters
+from rollbook_registry.api.declarations.route_types import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.serving.json_stream import send_json_array
+from rollbook_registry.api.serving.prometheus_formats import LABEL_PREFIX, TargetGroup, make_metadata_labels
+from rollbook_registry.api.serving.service_access import find_service_filter
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
     from aiohttp import web
 
     from rollbook.filters import InstanceFilter
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.model.service_filter import ServiceFilter
 
-LABEL_PREFIX: Final = "__meta_rollbook_"
-METADATA_LABEL_PREFIX: Final = f"{LABEL_PREFIX}metadata_"
-
 _BOOLEAN_LABELS: Final = {True: "true", False: "false"}
-_INVALID_LABEL_CHARACTER = re.compile(r"[^a-zA-Z0-9_]")
 
 GROUP_PATTERN: Final = RouteParameter(
     name="group",
@@ -60,29 +56,6 @@ SERVICE_PATTERN: Final = RouteParameter(
     default=WILDCARD,
     example="orders-*",
 )
-
-
-class TargetGroup(msgspec.Struct, kw_only=True):
-    targets: list[str]
-    labels: dict[str, str]
-
-
-def make_label_name(key: str) -> str:
-    return _INVALID_LABEL_CHARACTER.sub("_", key)
-
-
-def make_metadata_labels(
-    metadata: Mapping[str, str], *, prefix: str = METADATA_LABEL_PREFIX
-) -> dict[str, str]:
-    """Convert metadata to labels, replacing invalid characters in the keys with ``_``.
-
-    If several keys map to the same label, a key that needed no replacements takes precedence. Otherwise, the
-    first key in sorted order is used.
-    """
-    labels: dict[str, str] = {}
-    for key in sorted(metadata, key=lambda k: (make_label_name(k) != k, k)):
-        labels.setdefault(prefix + make_label_name(key), metadata[key])
-    return labels
 
 
 def make_target_group(service: ServiceKey, instance: Instance) -> TargetGroup:

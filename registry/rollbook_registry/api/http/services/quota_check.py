@@ -20,16 +20,16 @@ from rollbook.model.identifiers import (
     make_service_key,
 )
 from rollbook_common.program.pacing import paced, run_paced
-from rollbook_registry.api.http.declarations import schemas
-from rollbook_registry.api.http.declarations.route_types import RequestBody, ResponseSpec, Route
+from rollbook_registry.api.declarations import schemas
+from rollbook_registry.api.declarations.route_types import RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.services.instances import ClusterField, IpField, MetadataField, PortField
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.model.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues
     from rollbook_registry.discovery.record_writer import RecordWriter
 
 _NamespaceField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.NAMESPACE)]

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from rollbook.model.limits import MAX_BODY_BYTES
-from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
 from rollbook_registry.auth.core.identity import ClientIdentity
 
 if TYPE_CHECKING:
     from rollbook.model import Entry
-    from rollbook_registry.api.http.declarations.route_types import FastPathReply
+    from rollbook_registry.api.declarations.route_types import FastPathReply
     from rollbook_registry.api.nacos.http.parameters import Parameters
 
 Handler = Callable[[RequestContext], Any]

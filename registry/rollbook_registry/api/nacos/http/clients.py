@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.program.pacing import paced
-from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import TEXT
 from rollbook_registry.naming.model.leases import HTTP_LEASE_PREFIX

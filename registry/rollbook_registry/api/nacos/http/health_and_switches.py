@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.errors import bad_value
 from rollbook.model.identifiers import format_url_host
-from rollbook_registry.api.http.declarations.route_types import HttpReply
-from rollbook_registry.api.http.metrics_and_probes import make_metrics_response
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.http.response_formats import TEXT, V1
+from rollbook_registry.api.serving.prometheus_formats import make_metrics_response
 from rollbook_registry.auth.audit import note_effect
 
 if TYPE_CHECKING:

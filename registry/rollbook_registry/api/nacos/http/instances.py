@@ -24,7 +24,7 @@ from rollbook.model.identifiers import (
 )
 from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
-from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_entry

@@ -15,9 +15,9 @@ from rollbook.errors import Problem
 from rollbook.model import identifiers, limits
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
-from rollbook_registry.api.http.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1
+from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.model.record_kinds import Namespace

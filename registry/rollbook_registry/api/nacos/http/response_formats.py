@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rollbook_registry.api.http.declarations.route_types import JSON, HttpReply
-from rollbook_registry.api.http.serving.json_stream import encode_in_parts, make_large_response
+from rollbook_registry.api.declarations.route_types import JSON, HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

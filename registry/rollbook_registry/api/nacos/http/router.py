@@ -23,14 +23,7 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
 from rollbook.model.limits import METADATA_LIMIT, request_too_large
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
-from rollbook_registry.api.http.declarations.route_types import JSON, HttpReply
-from rollbook_registry.api.http.serving.middleware import (
-    CONTEXT_KEY,
-    ERROR_ENCODERS_KEY,
-    read_request_body,
-    record_http_rejection,
-)
-from rollbook_registry.api.http.serving.multipart_forms import MULTIPART, read_multipart_form
+from rollbook_registry.api.declarations.route_types import JSON, HttpReply
 from rollbook_registry.api.nacos.audit_events import RELOAD_CALL, describe_http_call
 from rollbook_registry.api.nacos.http.call_table import make_call_table
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
@@ -51,6 +44,13 @@ from rollbook_registry.api.nacos.http.v3_admin import make_admin_calls, make_uns
 from rollbook_registry.api.nacos.http.v3_console import STATE_PATH, make_console_calls
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod, get_relayed_pod
 from rollbook_registry.api.nacos.service_names import grouped_service_name
+from rollbook_registry.api.serving.middleware import (
+    CONTEXT_KEY,
+    ERROR_ENCODERS_KEY,
+    read_request_body,
+    record_http_rejection,
+)
+from rollbook_registry.api.serving.multipart_forms import MULTIPART, read_multipart_form
 from rollbook_registry.auth.audit import AuditedRequest, get_audited_request, name_registrant
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
@@ -75,13 +75,13 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
-    from rollbook_registry.api.http.declarations.route_types import FastPathReply
-    from rollbook_registry.api.http.serving.fast_path import FastPathCallable
-    from rollbook_registry.api.http.serving.long_polls import LongPolls
+    from rollbook_registry.api.declarations.route_types import FastPathReply
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.call_types import FormHandler, NacosCall, PreparedCall
     from rollbook_registry.api.nacos.http.response_formats import V1Codec
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
+    from rollbook_registry.api.serving.fast_path import FastPathCallable
+    from rollbook_registry.api.serving.long_polls import LongPolls
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.role_management import RoleService

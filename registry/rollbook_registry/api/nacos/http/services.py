@@ -26,12 +26,12 @@ from rollbook.model.records import (
 )
 from rollbook_common.program.pacing import run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
-from rollbook_registry.api.http.services.prometheus_targets import TargetGroup, make_metadata_labels
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.http.response_formats import V1
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
+from rollbook_registry.api.serving.prometheus_formats import TargetGroup, make_metadata_labels
 from rollbook_registry.naming.model.service_filter import any_service
 from rollbook_registry.storage.core.preconditions import Precondition
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook_registry.api.http.declarations.route_types import JSON, HttpReply
+from rollbook_registry.api.declarations.route_types import JSON, HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1, encode_json
 from rollbook_registry.auth.audit import get_audited_request

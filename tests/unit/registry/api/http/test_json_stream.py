@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from rollbook_registry.api.http.serving import json_stream
+from rollbook_registry.api.serving import json_stream
 
 
 def test_iterators_become_arrays_at_any_depth():

@@ -13,9 +13,9 @@ from rollbook.filters import NO_FILTER
 from rollbook.model import Entry
 from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ServiceSettings
-from rollbook_registry.api.http.services import list_cache
 from rollbook_registry.api.nacos import udp
 from rollbook_registry.api.nacos.service_info import ServiceInfoCache
+from rollbook_registry.api.serving import list_cache
 from rollbook_registry.naming.model import services
 from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.naming.model.record_kinds import ServiceSettingsChange

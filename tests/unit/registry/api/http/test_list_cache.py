@@ -11,8 +11,8 @@ from tests.support.registry.servers import make_api_context
 from rollbook import selector
 from rollbook.filters import NO_FILTER, InstanceFilter
 from rollbook.model.identifiers import LeaseId
-from rollbook_registry.api.http.services import list_cache as module
-from rollbook_registry.api.http.services.list_cache import ServiceListCache
+from rollbook_registry.api.serving import list_cache as module
+from rollbook_registry.api.serving.list_cache import ServiceListCache
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
 

@@ -10,9 +10,9 @@ from jsonschema import Draft202012Validator
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from rollbook.errors import HTTP_STATUS_BY_CODE
-from rollbook_registry.api.http.declarations.openapi import build_openapi_document
-from rollbook_registry.api.http.declarations.parameters import NAMESPACE
-from rollbook_registry.api.http.declarations.route_types import RequestBody, ResponseSpec, Route
+from rollbook_registry.api.declarations.openapi import build_openapi_document
+from rollbook_registry.api.declarations.parameters import NAMESPACE
+from rollbook_registry.api.declarations.route_types import RequestBody, ResponseSpec, Route
 
 pytestmark = pytest.mark.slow
 

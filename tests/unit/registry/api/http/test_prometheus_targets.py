@@ -10,7 +10,8 @@ from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.tables import for_each
 
 from rollbook.model import Instance
-from rollbook_registry.api.http.services.prometheus_targets import make_metadata_labels, make_target_group
+from rollbook_registry.api.http.services.prometheus_targets import make_target_group
+from rollbook_registry.api.serving.prometheus_formats import make_metadata_labels
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from tests.support.registry.tables import for_each
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
-from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.configs.core.write_request import Author

@@ -15,7 +15,6 @@ from tests.support.registry.servers import make_api_context
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import ServiceSettings
-from rollbook_registry.api.http.services import list_cache
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
 from rollbook_registry.api.nacos.instance_normalization import simple_instance_id
@@ -26,6 +25,7 @@ from rollbook_registry.api.nacos.service_info import (
     ServiceInfoQuery,
     shown_instance_id,
 )
+from rollbook_registry.api.serving import list_cache
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id

@@ -21,11 +21,9 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook.patterns import WILDCARD
 from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.program.pacing import paced
-from rollbook_registry.api.http.configs.parameters_and_etags import split_names
-from rollbook_registry.api.http.declarations.api_request import decode_json_body
-from rollbook_registry.api.http.declarations.route_types import HttpReply
-from rollbook_registry.api.http.serving.middleware import read_limited_body
-from rollbook_registry.api.http.serving.readable_namespaces import find_readable_namespaces
+from rollbook_registry.api.declarations.api_request import decode_json_body
+from rollbook_registry.api.declarations.parameters import split_names
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant
@@ -45,6 +43,8 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
 )
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, problem_to_nacos_error
 from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, V1_CONFIGS, encode_json
+from rollbook_registry.api.serving.middleware import read_limited_body
+from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.search import ConfigFilter

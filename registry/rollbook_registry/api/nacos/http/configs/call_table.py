@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from rollbook.model.limits import CONTENT_LIMIT
-from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
 from rollbook_registry.api.nacos.http.configs.bulk_operations import ConfigTransferHandlers
 from rollbook_registry.api.nacos.http.configs.history import ConfigHistoryHandlers, ConfigHistoryHandlersV3
@@ -20,9 +20,9 @@ from rollbook_registry.api.nacos.http.configs.v3_admin import ConfigAdminHandler
 from rollbook_registry.api.nacos.http.response_formats import TEXT
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.serving.long_polls import LongPolls
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
+    from rollbook_registry.api.serving.long_polls import LongPolls
 
 
 def make_config_calls(

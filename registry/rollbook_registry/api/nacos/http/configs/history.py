@@ -11,7 +11,7 @@ import heapq
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.http.configs.numeric_ids import (
     get_config_id,
     get_history_id,

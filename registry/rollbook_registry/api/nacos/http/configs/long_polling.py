@@ -13,20 +13,20 @@ from urllib.parse import quote
 
 from rollbook.errors import Problem, over_limit
 from rollbook_common.program.pacing import paced
-from rollbook_registry.api.http.declarations.route_types import HttpReply
-from rollbook_registry.api.http.serving.long_polls import has_disconnected
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY
 from rollbook_registry.api.nacos.http.configs.read_and_publish import NOT_CACHED, find_config_client
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8
+from rollbook_registry.api.serving.long_polls import has_disconnected
 from rollbook_registry.auth.core.identity import REFUSED_NACOS_CLIENT
 from rollbook_registry.configs.core.listener import ConfigListener
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.http.serving.long_polls import LongPolls
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
+    from rollbook_registry.api.serving.long_polls import LongPolls
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.http.errors import illegal_parameter
 from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8

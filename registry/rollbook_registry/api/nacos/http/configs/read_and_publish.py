@@ -13,11 +13,11 @@ from urllib.parse import quote
 
 from rollbook.model.configs import BETA, ENCRYPTED_DATA_KEY_HEADER, TAG_PREFIX, TYPE_HEADER
 from rollbook.model.limits import MAX_CONFIG_BYTES
-from rollbook_registry.api.http.audit_events import audit_reply
-from rollbook_registry.api.http.declarations.route_types import HttpReply
-from rollbook_registry.api.http.serving.middleware import CONTEXT_KEY
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, TEXT, V1_CONFIGS, encode_json
+from rollbook_registry.api.serving.auditing import audit_reply
+from rollbook_registry.api.serving.middleware import CONTEXT_KEY
 from rollbook_registry.auth.audit import AuditedRequest
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.core.records import FORMAL, VersionKey

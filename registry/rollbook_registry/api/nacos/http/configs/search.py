@@ -13,7 +13,7 @@ from rollbook.model.configs import BETA
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_DATA_ID_LENGTH, MAX_NAMESPACE_LENGTH
 from rollbook.patterns import WILDCARD, check_name_pattern, compile_wildcards
 from rollbook_common.program.pacing import select_paced
-from rollbook_registry.api.http.configs.parameters_and_etags import split_names
+from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.api.nacos.http.configs.history import format_gray_rule
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY, make_page, read_page

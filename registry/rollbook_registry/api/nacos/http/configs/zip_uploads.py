@@ -17,7 +17,7 @@ from rollbook.errors import Problem, bad_size
 from rollbook.model.configs import make_config_key
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.configs.archive_files import ArchiveLimits
-from rollbook_registry.api.http.serving.multipart_forms import read_multipart_form
+from rollbook_registry.api.serving.multipart_forms import read_multipart_form
 from rollbook_registry.auth.core.config_access import WRITE
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ import pytest
 from tests.support.nacos.http_client import Nacos
 from tests.support.registry.catalog import ORDERS
 
-from rollbook_registry.api.http.services import list_cache
+from rollbook_registry.api.serving import list_cache
 
 pytestmark = pytest.mark.slow
 

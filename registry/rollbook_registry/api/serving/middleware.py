@@ -22,8 +22,8 @@ from rollbook.model.records import EPOCH_HEADER
 from rollbook_common.api.rejections import PROBE_HEADER
 from rollbook_common.net.browser_origin import check_browser_origin, is_allowed_host
 from rollbook_registry.api.context import ApiContext
-from rollbook_registry.api.http.declarations.api_request import make_large_body_error
-from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.api_request import make_large_body_error
+from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,

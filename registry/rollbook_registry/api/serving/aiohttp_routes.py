@@ -10,14 +10,14 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook.model.limits import MAX_BODY_BYTES
-from rollbook_registry.api.http.declarations.api_request import ApiRequest
-from rollbook_registry.api.http.serving.middleware import CONTEXT_KEY, authenticate_request, read_limited_body
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.serving.middleware import CONTEXT_KEY, authenticate_request, read_limited_body
 from rollbook_registry.transport.long_urls import QUERY_PLACEHOLDER
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from rollbook_registry.api.http.declarations.route_types import Route
+    from rollbook_registry.api.declarations.route_types import Route
     from rollbook_registry.auth.core.identity import ClientIdentity
 
 _PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")

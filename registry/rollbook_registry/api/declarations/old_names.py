@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from rollbook_registry.api.http.declarations.route_types import Route
+    from rollbook_registry.api.declarations.route_types import Route
 
 OLD_PATHS: Final = {"/drift": "/disagreements", "/persistent-instances": "/definitions"}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_registry.api.http.serving.service_access import prepare_filter
+from rollbook_registry.api.serving.service_access import prepare_filter
 from rollbook_registry.auth.core.role_records import READ
 from rollbook_registry.naming.model.service_filter import any_service
 from rollbook_registry.naming.reports.namespaces import find_namespaces

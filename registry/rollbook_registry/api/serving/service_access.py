@@ -11,7 +11,7 @@ import functools
 from typing import TYPE_CHECKING
 
 from rollbook_common.program.pacing import paced
-from rollbook_registry.api.http.declarations.parameters import build_service_key
+from rollbook_registry.api.declarations.parameters import build_service_key
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.naming.model.service_filter import any_service
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import (
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import (
         FastPathReply,
         ImmediateHandler,
         ParameterValues,

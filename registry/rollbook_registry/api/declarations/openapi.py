@@ -16,14 +16,14 @@ from aiohttp import web
 
 import rollbook
 from rollbook.errors import HTTP_STATUS_BY_CODE, PROBLEM_CONTENT_TYPE, Problem, ProblemDetails
-from rollbook_registry.api.http.declarations.old_names import RELEASED_OPERATION_IDS, RELEASED_SCHEMA_NAMES
-from rollbook_registry.api.http.declarations.route_types import JSON, ResponseSpec, Route
+from rollbook_registry.api.declarations.old_names import RELEASED_OPERATION_IDS, RELEASED_SCHEMA_NAMES
+from rollbook_registry.api.declarations.route_types import JSON, ResponseSpec, Route
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues, RouteParameter
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ParameterValues, RouteParameter
 
 OPENAPI_VERSION: Final = "3.1.0"
 OPENAPI_PATH: Final = "/openapi.json"

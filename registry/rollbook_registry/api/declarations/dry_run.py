@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from rollbook_registry.api.http.declarations.parameters import make_boolean_parameter
-from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.declarations.parameters import make_boolean_parameter
+from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
 from rollbook_registry.storage.dry_run import begin_dry_run
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
-    from rollbook_registry.api.http.declarations.route_types import ImmediateHandler, ParameterValues
+    from rollbook_registry.api.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.route_types import ImmediateHandler, ParameterValues
 
 DRY_RUN: Final = make_boolean_parameter(
     "dry_run",

@@ -10,7 +10,7 @@ import msgspec
 from aiohttp import web
 
 from rollbook_common.program.pacing import paced
-from rollbook_registry.api.http.declarations.route_types import JSON
+from rollbook_registry.api.declarations.route_types import JSON
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable

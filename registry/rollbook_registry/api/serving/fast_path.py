@@ -21,15 +21,15 @@ from rollbook.caches import bounded_cache
 from rollbook.errors import Problem
 from rollbook_common.net.aiohttp_internals import SERVER_HEADER
 from rollbook_common.net.http_fast_path import ResponseEncoder
-from rollbook_registry.api.http.declarations.route_types import HttpReply
-from rollbook_registry.api.http.serving.middleware import make_problem_reply
+from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_registry.api.serving.middleware import make_problem_reply
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, UNRESTRICTED_CLIENT
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.http.declarations.route_types import FastPathReply, ImmediateHandler, Route
+    from rollbook_registry.api.declarations.route_types import FastPathReply, ImmediateHandler, Route
     from rollbook_registry.auth.authenticator import Authenticator
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.runtime.availability import Availability

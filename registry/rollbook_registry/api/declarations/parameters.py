@@ -28,11 +28,11 @@ from rollbook_common.settings.parsing import (
     parse_duration,
     parse_integer,
 )
-from rollbook_registry.api.http.declarations import schemas
-from rollbook_registry.api.http.declarations.route_types import RouteParameter
+from rollbook_registry.api.declarations import schemas
+from rollbook_registry.api.declarations.route_types import RouteParameter
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.declarations.route_types import ParameterValues
 
 MAX_LONG_POLL: Final = 60.0
 
@@ -198,3 +198,7 @@ def build_instance_ref(values: ParameterValues) -> EntryRef:
 
 def build_instance_filter(values: ParameterValues) -> InstanceFilter:
     return InstanceFilter(values[CLUSTERS], values[HEALTHY], values[SELECTOR])
+
+
+def split_names(text: str) -> tuple[str, ...]:
+    return tuple(name.strip() for name in text.split(",") if name.strip())

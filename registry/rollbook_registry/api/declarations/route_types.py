@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.declarations.api_request import ApiRequest
     from rollbook_registry.auth.core.identity import ClientIdentity
 
 T = TypeVar("T")

@@ -1,1 +1,0 @@
-"""Serves declared routes: dispatch, access checks, long polls, uploads, and large responses."""

@@ -1,0 +1,1 @@
+"""Serves requests for all APIs: dispatch, access checks, long polls, uploads, and large responses."""
