@@ -26,7 +26,7 @@ from rollbook_cli.completion import CONFIG_NAME
 from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.output import exit_codes
 from rollbook_cli.subcommand_base import handle_interrupts
-from rollbook_common.files.text_encoding import UTF_8, convert_to_utf8, detect_content_encoding
+from rollbook_common.files.text_encoding import convert_to_utf8
 from rollbook_common.program.progress import track_progress
 from rollbook_common.program.wording import format_count
 
@@ -199,7 +199,7 @@ async def change_after_question(
 def read_text_argument(file: str) -> bytes:
     """Read a file or standard input and validate it as configuration content.
 
-    Other encodings are converted to UTF-8. CRLF line endings and a UTF-8 byte order mark are preserved,
+    UTF-16 is converted to UTF-8. CRLF line endings and a UTF-8 byte order mark are preserved,
     because they are part of the content.
     """
     if not file:
@@ -228,11 +228,10 @@ def read_string_argument(text: str, name: str) -> str:
 
 def convert_text(data: bytes, name: str) -> bytes:
     """Convert content to UTF-8 and tell the user. Raises ``ValueError`` if it cannot be decoded."""
-    encoding = detect_content_encoding(data)
-    if encoding != UTF_8:
-        data = convert_to_utf8(data)
-        click.echo(f"Converted {name} from {encoding.upper()} to UTF-8", err=True)
-    return data
+    converted = convert_to_utf8(data)
+    if converted != data:
+        click.echo(f"Converted {name} from UTF-16 to UTF-8", err=True)
+    return converted
 
 
 def check_text(text: bytes, name: str) -> bytes:

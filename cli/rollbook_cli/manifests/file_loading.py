@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 STANDARD_INPUT: Final = "-"
 SUFFIXES: Final = (".yaml", ".yml", ".json")
 
-_MAX_CONTENT_FILE_BYTES: Final = 4 * (MAX_CONFIG_BYTES + 1)
-"""The size of the largest configuration in UTF-32, with a byte order mark."""
+_MAX_CONTENT_FILE_BYTES: Final = 2 * (MAX_CONFIG_BYTES + 1)
+"""The size of the largest configuration in UTF-16, with a byte order mark."""
 
 
 class Manifests(NamedTuple):

@@ -24,7 +24,6 @@ from rollbook.parsers.findings import (
     make_limit_error,
     make_syntax_error,
 )
-from rollbook_common.files.markup_charset import find_declared_encodings, is_utf8
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -40,6 +39,15 @@ _FALSE_INDENT: Final = re.compile(
     re.DOTALL,
 )
 """Matches a comment, a CDATA section, or `FALSE_SPACES` before a tag, which schemas reject as text."""
+
+_DECLARATION_LIMIT: Final = 1024
+"""HTML requires a document to declare its encoding within this many bytes."""
+_DECLARED_ENCODING: Final = re.compile(
+    r"<!--.*?(?:-->|\Z)|(?:\A\s*+<\?xml\s[^>]*?\bencoding|<meta\s[^<>]*?\bcharset)"
+    r"""\s*+=\s*+["']?(?P<name>[A-Za-z][\w.:-]{0,39})""",
+    re.IGNORECASE | re.DOTALL,
+)
+"""Matches a comment, or the encoding in an XML declaration or an HTML ``meta`` element."""
 
 _HTML_CHUNK_SIZE: Final = 64 * 1024
 _TAG_START: Final = re.compile(r"<(?:/|[A-Za-z])")
@@ -65,11 +73,12 @@ def check_xml(text: str) -> Iterator[Finding]:
 
 
 def _check_declared_encoding(text: str) -> Iterator[Finding]:
-    for found in find_declared_encodings(text):
-        name = found["name"]
+    for found in _DECLARED_ENCODING.finditer(text, 0, _DECLARATION_LIMIT):
+        if not (name := found["name"]):
+            continue
         # Most encodings agree with UTF-8 on ASCII, in which case the declaration does no harm.
         is_harmless = text.isascii() and not name.upper().startswith(("UTF", "UCS", "UNICODE", "ISO-10646"))
-        if not (is_utf8(name) or is_harmless):
+        if not (name.lower() in {"utf-8", "utf8"} or is_harmless):
             message = (
                 f"the content declares the encoding {name} but is stored as UTF-8; declare UTF-8 instead"
             )

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, BinaryIO, Final
 
 from rollbook.errors import Problem
 from rollbook_common.configs.archive_files import SourceFile
-from rollbook_common.configs.zip_names import decode_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,6 +29,9 @@ _MIN_END_RECORD_BYTES: Final = 22
 _MAX_END_RECORD_BYTES: Final = _MIN_END_RECORD_BYTES + 65_536
 """Maximum size of a zip file's end record, including its comment. Reads up to this size are not checked."""
 _ENCRYPTED_FLAG: Final = 0x1
+_UTF_8_FLAG: Final = 0x800
+
+_NAME_ENCODINGS: Final = {"utf_8": "UTF-8", "gb18030": "GBK"}
 
 _ENTRIES_PER_FILE: Final = 4
 """Folders have entries of their own, and macOS adds a second entry for each file and folder."""
@@ -63,8 +65,9 @@ def iter_zip_files(file: BinaryIO, limits: ArchiveLimits) -> Iterator[SourceFile
         Problem: 400 ``bad_value`` if the zip file is unreadable; 413 ``too_large`` if it exceeds a limit.
     """
     archive = _open_zip(file, limits)
+    decoded_names, note = _decode_names(archive.infolist())
     for entry in archive.infolist():
-        name, encoding = decode_name(entry)
+        name = decoded_names.get(entry, entry.orig_filename)
         # Some Windows tools use backslashes in paths.
         name = name.replace("\\", "/").removeprefix("./")
         if (entry.file_size == 0 and name[-1:] in {"/", ""}) or _MACOS_ATTRIBUTES.match(name):
@@ -75,8 +78,34 @@ def iter_zip_files(file: BinaryIO, limits: ArchiveLimits) -> Iterator[SourceFile
             entry.file_size,
             partial(_read_entry, archive, entry, name),
             fault="it is a symbolic link; add the file that it points to instead" if is_link else "",
-            note=encoding and f"file names that are not in UTF-8 were read as {encoding}",
+            note=note,
         )
+
+
+def _decode_names(entries: list[zipfile.ZipInfo]) -> tuple[dict[zipfile.ZipInfo, str], str]:
+    """Return the names that do not declare their encoding, and a note on how they were read.
+
+    macOS and Linux write UTF-8 without declaring it, and Chinese Windows writes GBK. ``zipfile`` reads both
+    as code page 437. A few short names are valid in both encodings, so the note shows an example.
+    """
+    # Unlike ``filename``, ``orig_filename`` is unmodified on Windows, where GBK can contain a backslash.
+    raw_names = {
+        entry: entry.orig_filename.encode("cp437")
+        for entry in entries
+        if not (entry.flag_bits & _UTF_8_FLAG or entry.orig_filename.isascii())
+    }
+    if not raw_names:
+        return {}, ""
+    import charset_normalizer  # noqa: PLC0415  # rarely needed
+
+    best = charset_normalizer.from_bytes(
+        b"\n".join(raw_names.values()), cp_isolation=list(_NAME_ENCODINGS)
+    ).best()
+    if best is None:
+        raise _make_problem("its file names are neither UTF-8 nor GBK; create it again with UTF-8 names")
+    names = {entry: raw.decode(best.encoding) for entry, raw in raw_names.items()}
+    example = next(iter(names.values()))
+    return names, f"file names such as {example!r} were read as {_NAME_ENCODINGS[best.encoding]}"
 
 
 def _open_zip(file: BinaryIO, limits: ArchiveLimits) -> zipfile.ZipFile:

@@ -10,9 +10,10 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
+import webencodings
+
 from rollbook.errors import Problem
 from rollbook.net.tls_context import make_verifying_context
-from rollbook_common.files.text_encoding import detect_encoding
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -114,15 +115,15 @@ def make_client_context(cas: str) -> ssl.SSLContext:
 def find_certificates(data: bytes) -> list[str]:
     """Extract the certificates from PEM data. Each ends with a newline, so they can be concatenated."""
     # Decode leniently, because comments between the certificates can be in any encoding.
-    text = data.decode(detect_encoding(data), "replace").replace("\r\n", "\n")
-    return [f"{one}\n" for one in _CERTIFICATE_REGEX.findall(text)]
+    text, _ = webencodings.decode(data, "utf-8", "replace")
+    return [f"{one}\n" for one in _CERTIFICATE_REGEX.findall(text.replace("\r\n", "\n"))]
 
 
 def read_certificates(path: Path) -> str:
     """Extract the certificates from a PEM file. Raises ``ValueError`` if there are none."""
     found = find_certificates(path.read_bytes())
     if not found:
-        raise ValueError("the file contains no certificates")
+        raise ValueError("the file contains no certificates; save them as PEM in UTF-8")
     return "".join(found)
 
 

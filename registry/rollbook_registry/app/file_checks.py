@@ -46,7 +46,7 @@ def _check_etcd_files(access: EtcdAccess) -> None:
     except StoreOpenError as error:
         raise Problem("bad_value", str(error)) from None
     try:
-        access.read_passwords()
+        access.read_password()
     except OSError as error:
         flag = "--etcd-password-file"
         detail = f"cannot use {flag} {access.password_file}: {error.strerror}"

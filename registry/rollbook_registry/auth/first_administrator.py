@@ -184,7 +184,7 @@ def check_password_file(path: Path) -> None:
 def read_password_file(path: Path) -> str:
     """Read a password file, dropping the final line ending and any blank lines after it."""
     with path.open("rb") as file:
-        # Read enough for the longest password in UTF-32, which uses four bytes per character.
-        text = decode_text(file.read(4 * (password_rules.MAX_PASSWORD_BYTES + 3)))
+        # Read enough for the longest password in UTF-16, which needs up to twice as many bytes.
+        text = decode_text(file.read(2 * (password_rules.MAX_PASSWORD_BYTES + 3)))
     first, _, rest = text.partition("\n")
     return text if rest.strip() else first.removesuffix("\r")

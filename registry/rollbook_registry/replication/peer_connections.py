@@ -388,7 +388,7 @@ class PeerConnections:
         self, ws: aiohttp.ClientWebSocketResponse, ordinal: int
     ) -> PeerConnection:
         """Run the dialing side of the handshake, and verify that the peer has the expected ordinal."""
-        shared_secrets = peer_handshake.read_accepted_peer_secrets(self._secret_file)
+        shared_secrets = peer_handshake.read_peer_secrets(self._secret_file)
         challenge = peer_handshake.decode_handshake_message(await ws.receive_bytes(), HandshakeChallenge)
         nonce = secrets.token_bytes(peer_handshake.NONCE_BYTES)
         fingerprint = peer_certificate_fingerprint(ws)
@@ -470,7 +470,7 @@ class PeerConnections:
             )
             await ws.send_bytes(peer_handshake.encode_handshake_message(message))
 
-        shared_secrets = peer_handshake.read_accepted_peer_secrets(self._secret_file)
+        shared_secrets = peer_handshake.read_peer_secrets(self._secret_file)
         challenge = secrets.token_bytes(peer_handshake.NONCE_BYTES)
         await ws.send_bytes(peer_handshake.encode_handshake_message(HandshakeChallenge(nonce=challenge)))
         greeting = peer_handshake.decode_handshake_message(await ws.receive_bytes(), HandshakeGreeting)

@@ -6,7 +6,6 @@ separates a mount into the sources that the CLI expects.
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import gzip
 import re
@@ -23,7 +22,7 @@ from rollbook_common.configs.archive_files import ArchiveLimits, SourceFile
 from rollbook_common.configs.archive_layout import METADATA_FILES, is_clutter, is_project_documentation
 from rollbook_common.configs.sql_detection import POSTGRESQL_REASON, SCRIPT_NAME, is_postgresql_dump
 from rollbook_common.configs.zip_reader import iter_zip_files
-from rollbook_common.files.text_encoding import UTF_8, decode_text, detect_encoding
+from rollbook_common.files.text_encoding import decode_text
 from rollbook_registry.standalone.environment import PASSWORD_VARIABLE, USERNAME_VARIABLE
 
 if TYPE_CHECKING:
@@ -147,8 +146,7 @@ def _keep_nacos_script(name: str, data: bytes) -> bytes:
     try:
         if data.startswith(b"\x1f\x8b"):
             data = gzip.decompress(data)
-        if detect_encoding(data) != UTF_8:
-            data = decode_text(data).encode()
+        data = decode_text(data, errors="surrogateescape").encode(errors="surrogateescape")
     except Exception as error:  # noqa: BLE001  # gzip raises errors of three unrelated types
         raise Problem("bad_value", f"cannot read {name}: {error}") from None
     if users := sorted(set(_find_users(data))):
@@ -156,7 +154,7 @@ def _keep_nacos_script(name: str, data: bytes) -> bytes:
             f"Warning: The users in {name} are not imported: {', '.join(users):.500}. If logins are on, set "
             f"{USERNAME_VARIABLE} and {PASSWORD_VARIABLE} to the credentials that your applications use."
         )
-    return data.removeprefix(codecs.BOM_UTF8) if _NACOS_TABLE.search(data) else b""
+    return data if _NACOS_TABLE.search(data) else b""
 
 
 def _find_users(script: bytes) -> Iterator[str]:

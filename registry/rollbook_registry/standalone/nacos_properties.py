@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.parsers.properties_parser import parse_properties
-from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, detect_encoding
+from rollbook_common.files.text_encoding import decode_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -63,9 +63,13 @@ def read_properties(environment: Mapping[str, str], home: Path, command: str) ->
     visited: set[Path] = set()
     while path := next((each for each in _find_files(found, home) if each not in visited), None):
         visited.add(path)
-        data = path.read_bytes()
-        text = data.decode(detect_encoding(data), "replace").removeprefix(BYTE_ORDER_MARK)
-        found += _parse(str(path).removeprefix(f"{home}/"), re.sub(r"\r\n?", "\n", text))
+        source = str(path).removeprefix(f"{home}/")
+        try:
+            # Decode leniently, because comments are often in a Windows code page.
+            text = decode_text(path.read_bytes(), errors="replace")
+        except ValueError as error:
+            raise Problem("bad_value", f"cannot read {source}: {error}") from None
+        found += _parse(source, re.sub(r"\r\n?", "\n", text))
     values = {each.name: each.value for each in reversed(found)}
     return [each._replace(value=_resolve(each.value, values)) for each in found]
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 import gzip
+import math
 import os
 import time
 import zlib
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from rollbook.errors import Problem
@@ -14,12 +16,15 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import CONFIG_TYPES, guess_config_type, make_config_key
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_cli.configs.sql.script import Script
-from rollbook_cli.configs.sql.statements import ScriptError
+from rollbook_cli.configs.sql.statements import CHUNK_BYTES, ScriptError
 from rollbook_cli.configs.sql.tables import to_bytes
 from rollbook_common.configs.archive import ArchivedConfig, Loss
+from rollbook_common.files.text_encoding import decode_chunks
 from rollbook_common.program.progress import Progress
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from rollbook_cli.configs.sql.tables import Row
 
 BASE_SECONDS: Final = 20
@@ -162,14 +167,14 @@ def _run_script(file: BinaryIO) -> Script:
     def read(count: int) -> bytes:
         spend(0)
         before = file.tell() >> 20
-        chunk: bytes = stream.read(count)
+        chunk = b"".join(islice(chunks, math.ceil(count / CHUNK_BYTES)))
         progress.advance((file.tell() >> 20) - before)
         return chunk
 
+    chunks = _read_chunks(file)
     script = Script(read, spend)
     try:
         with Progress("Reading the script (MiB)", size >> 20) as progress:
-            stream = _decode_stream(file)
             script.run()
     except ScriptError as error:
         reason = f"{error}"
@@ -184,14 +189,15 @@ def _run_script(file: BinaryIO) -> Script:
     raise Problem("bad_value", f"line {script.reader.line}: {reason}. Nothing was imported.")
 
 
-def _decode_stream(file: BinaryIO) -> Any:
-    """Return a stream of uncompressed UTF-8 without a byte order mark."""
+def _read_chunks(file: BinaryIO) -> Iterator[bytes]:
+    """Yield the script as uncompressed UTF-8 without a byte order mark. Binary strings are unchanged."""
     file.seek(0)
     is_gzip = file.read(2) == b"\x1f\x8b"
     file.seek(0)
-    stream: Any = gzip.GzipFile(fileobj=file, mode="rb") if is_gzip else file
-    start = stream.read(len(codecs.BOM_UTF8))
-    if start != codecs.BOM_UTF8:
-        stream.seek(0)
-    is_utf16 = start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell's > writes UTF-16.
-    return codecs.EncodedFile(stream, "utf-8", "utf-16") if is_utf16 else stream
+    stream = gzip.GzipFile(fileobj=file, mode="rb") if is_gzip else file
+    texts, _ = decode_chunks(iter(partial(stream.read, CHUNK_BYTES), b""))
+    try:
+        for text in texts:
+            yield text.encode(errors="surrogateescape")
+    except ValueError as error:
+        raise ScriptError(str(error)) from None

@@ -11,8 +11,6 @@ the ``tls-server-end-point`` channel binding of RFC 5929.
 
 from __future__ import annotations
 
-import codecs
-import contextlib
 import hashlib
 import hmac
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -20,7 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook_common.files.text_encoding import decode_text
+from rollbook_common.files.text_encoding import read_text
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -105,32 +103,13 @@ def read_peer_secrets(path: Path) -> tuple[bytes, ...]:
     To rotate a secret, add the new one as the second line, then move it to the first line, and finally remove
     the old one. Complete each step on all replicas before starting the next.
     """
-    accepted = f"a readable file with one secret per line, each at least {MIN_SECRET_BYTES} bytes long"
+    accepted = f"a text file with one secret per line, each at least {MIN_SECRET_BYTES} bytes long"
     try:
-        data = path.read_bytes()
-    except OSError as error:
-        raise bad_value("--peer-secret-file", f"{path} ({error.strerror})", accepted) from None
-    # Prefer the raw bytes, so that older replicas derive the same secrets from the same file.
-    secrets = _parse_peer_secrets(data)
-    if not secrets:
-        with contextlib.suppress(ValueError):
-            secrets = _parse_peer_secrets(decode_text(data).encode())
-    if not secrets:
+        lines = read_text(path).encode().splitlines()
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise bad_value("--peer-secret-file", f"{path} ({reason})", accepted) from None
+    secrets = tuple(line.strip() for line in lines if line.strip())
+    if not secrets or any(len(secret) < MIN_SECRET_BYTES for secret in secrets):
         raise bad_value("--peer-secret-file", str(path), accepted)
     return secrets
-
-
-def _parse_peer_secrets(data: bytes) -> tuple[bytes, ...]:
-    secrets = tuple(line.strip() for line in data.splitlines() if line.strip())
-    return () if any(len(secret) < MIN_SECRET_BYTES for secret in secrets) else secrets
-
-
-def read_accepted_peer_secrets(path: Path) -> tuple[bytes, ...]:
-    """Return the secrets to accept, including the first one both with and without a byte order mark.
-
-    The replicas' secret files may differ only in whether they start with a byte order mark.
-    """
-    secrets = read_peer_secrets(path)
-    first = secrets[0]
-    bare = first.removeprefix(codecs.BOM_UTF8)
-    return (*secrets, codecs.BOM_UTF8 + first if bare == first else bare)

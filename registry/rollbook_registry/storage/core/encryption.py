@@ -159,17 +159,16 @@ def parse_keys_file(data: bytes) -> KeyRing:
     """
     try:
         return parse_keys(decode_text(data))
-    except ValueError:
+    except ValueError as error:
         if len(data) == KEY_BYTES and not data.isascii():
             raise ValueError("the file contains a binary key instead of Base64") from None
         if b"\0" not in data:
             raise
-    # Keys are ASCII, so they read the same in every encoding once the zero bytes and the marks are removed.
-    unmarked = re.sub(rb"\0|\xef\xbb\xbf|\xff\xfe|\xfe\xff", b"", data)
-    try:
-        return parse_keys(unmarked.decode("ascii", "replace"))
-    except ValueError as error:
-        raise ValueError(f"{error}; the file also seems to contain UTF-16, so save it as UTF-8") from None
+        # An editor cannot display such a file, so give a command that repairs it. Keys are ASCII.
+        raise ValueError(
+            f"{error}. If the file mixes UTF-16 with another encoding, save it again as UTF-8 with "
+            r"`LC_ALL=C tr -d '\000\376\377' <FILE >NEW_FILE`"
+        ) from None
 
 
 def parse_keys(text: str) -> KeyRing:

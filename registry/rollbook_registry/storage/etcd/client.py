@@ -305,22 +305,12 @@ class EtcdClient:
 
     async def _fetch_token(self, url: str) -> str:
         try:
-            passwords = await asyncio.to_thread(self._access.read_passwords)
+            password = await asyncio.to_thread(self._access.read_password)
         except OSError as error:
             raise EtcdError(
                 StoreOutcome.REFUSED,
                 f"cannot read {self._access.password_file} (--etcd-password-file): {error.strerror}",
             ) from error
-        *others, last = passwords
-        for password in others:
-            try:
-                return await self._fetch_token_with_password(url, password)
-            except EtcdError as error:
-                if error.outcome is not StoreOutcome.REFUSED:
-                    raise
-        return await self._fetch_token_with_password(url, last)
-
-    async def _fetch_token_with_password(self, url: str, password: str) -> str:
         body = msgspec.json.encode({"name": self._access.user, "password": password})
         try:
             async with asyncio.timeout(self.timeout):

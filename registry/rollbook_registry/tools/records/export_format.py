@@ -14,6 +14,8 @@ import base64
 import json
 import re
 import sys
+from functools import partial
+from itertools import chain
 from typing import IO, TYPE_CHECKING, Final
 
 import msgspec
@@ -21,7 +23,7 @@ from msgspec import UNSET, Raw, UnsetType
 
 from rollbook.errors import Problem, bad_value
 from rollbook_common.api.encryption import NO_KEY
-from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, detect_encoding, explain_decoding_error
+from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, decode_chunks, explain_decoding_error
 from rollbook_common.program.wording import format_count
 from rollbook_registry.storage.core.encryption import NO_KEYS, RESERVED_KEYS, MissingKeyError, read_key_id
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange, measure_batch
@@ -111,8 +113,7 @@ class ExportReader:
         """
         faults: list[str] = []
         fault_count = 0
-        for number, (offset, data) in enumerate(self._split_lines(), 1):
-            text = self._decode_line(number, data)
+        for number, (text, position) in enumerate(self._read_lines(), 1):
             try:
                 record = self._parse_line(number, text) if text.strip() else None
             except MissingKeyError:
@@ -123,7 +124,7 @@ class ExportReader:
                     faults.append(f"line {number}: {problem.detail}")
                 continue
             if record is not None and not faults:
-                yield *record, (offset, len(data))
+                yield *record, position
         if faults:
             if fault_count > len(faults):
                 faults.append(f"and {format_count(fault_count - len(faults), 'more invalid line')}")
@@ -138,48 +139,36 @@ class ExportReader:
         offset, length = position
         self._stream.seek(offset)
         try:
-            text = self._stream.read(length).decode(self._encoding).removeprefix(BYTE_ORDER_MARK)
+            text = self._stream.read(length).decode(self._encoding)
             return self._read_line_value(_parse_export_line(text))
         except (Problem, UnicodeDecodeError):
             return None
 
-    def _split_lines(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the offset and bytes of each line."""
+    def _read_lines(self) -> Iterator[tuple[str, tuple[int, int]]]:
+        """Yield each line with its offset and length in bytes."""
         offset = self._stream.tell() if self._stream.seekable() else 0
-        pending = bytearray(self._stream.read(_READ_BYTES))
-        if pending.startswith(_COMPRESSED_STARTS):
+        head = self._stream.read(_READ_BYTES)
+        if head.startswith(_COMPRESSED_STARTS):
             raise Problem("bad_value", "the input is compressed; decompress it first", field="file")
-        self._encoding = detect_encoding(bytes(pending[:4]))
-        newline = "\n".encode(self._encoding)
-        searched, number = 0, 1
-        while True:
-            end = pending.find(newline, searched)
-            if (len(pending) if end < 0 else end) > MAX_LINE_LENGTH * len(newline):
-                raise Problem(
-                    "bad_value",
-                    f"line {number} is longer than {MAX_LINE_LENGTH} characters: must be a single record",
-                    field="file",
-                )
-            if end < 0:
-                searched = max(0, len(pending) - len(newline) + 1)
-                if not (more := self._stream.read(_READ_BYTES)):
-                    yield offset, bytes(pending)
-                    return
-                pending += more
-            elif end % len(newline):
-                searched = end + 1  # In UTF-16 and UTF-32, these bytes can belong to two other characters.
-            else:
-                yield offset, bytes(pending[:end])
-                del pending[: end + len(newline)]
-                offset, searched, number = offset + end + len(newline), 0, number + 1
-
-    def _decode_line(self, number: int, data: bytes) -> str:
+        pending, number = "", 1
         try:
-            text = data.decode(self._encoding)
-        except UnicodeDecodeError:
-            text = explain_decoding_error(self._encoding, line=number)
-            raise Problem("bad_value", text, field="file", accepted="UTF-8") from None
-        return text.removeprefix(BYTE_ORDER_MARK) if number == 1 else text
+            texts, self._encoding = decode_chunks(
+                chain([head], iter(partial(self._stream.read, _READ_BYTES), b""))
+            )
+            if head.startswith(mark := BYTE_ORDER_MARK.encode(self._encoding)):
+                offset += len(mark)
+            for text in chain(texts, "\n"):
+                *lines, pending = (pending + text).split("\n")
+                for line in lines:
+                    length = len(f"{line}\n".encode(self._encoding))
+                    yield line, (offset, length)
+                    offset, number = offset + length, number + 1
+                _check_line_length(pending, number)
+        except (UnicodeDecodeError, UnicodeEncodeError) as error:
+            detail = explain_decoding_error(error.encoding, line=number)
+            raise Problem("bad_value", detail, field="file", accepted="UTF-8") from None
+        except ValueError as error:
+            raise Problem("bad_value", str(error), field="file") from None
 
     def _parse_line(self, number: int, text: str) -> tuple[str, bytes] | None:
         if self._count is not None:
@@ -222,6 +211,13 @@ class ExportReader:
                 "bad_value", f"{line.key}: the encrypted value is corrupted or belongs to another record"
             )
         return value
+
+
+def _check_line_length(line: str, number: int) -> None:
+    if len(line) > MAX_LINE_LENGTH:
+        raise ValueError(
+            f"line {number} is longer than {MAX_LINE_LENGTH} characters: must be a single record"
+        )
 
 
 def _check_export_complete(found: int, count: int | None, *, is_export: bool) -> None:

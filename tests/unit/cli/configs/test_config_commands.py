@@ -85,7 +85,7 @@ async def test_put_and_get_preserve_content_byte_for_byte(registry, run, tmp_pat
 async def test_put_reports_invalid_input(registry, run, tmp_path):
     assert (await run("put", "app.yaml", input="a: 1".encode("utf-16")))[::2] == (
         0,
-        "Converted standard input from UTF-16-LE to UTF-8\n",
+        "Converted standard input from UTF-16 to UTF-8\n",
     )
     assert current_content(registry) == b"a: 1"
     status, _, errors = await run("put", "app.yaml", input=b"a: [hunter2")

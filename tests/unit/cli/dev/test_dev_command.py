@@ -91,7 +91,7 @@ async def test_instances_are_registered_and_all_processes_exit_after_sigkill(tmp
         (tmp_path / "saved").rename(configs / "app.yaml")
         await read_until(
             process,
-            "Converted app.yaml from UTF-16-LE to UTF-8",
+            "Converted app.yaml from UTF-16 to UTF-8",
             'Warning: app.yaml: line 2, column 1: duplicate key "a", first defined on line 1',
             "app.yaml published",
         )

@@ -6,7 +6,6 @@ import io
 import struct
 import tracemalloc
 import zipfile
-import zlib
 
 import pytest
 from tests.support.configs.zip_files import make_entry, make_zip
@@ -38,27 +37,27 @@ def join_zip(entries, directory, count):
     [
         ("订单组/订单服务.yaml", "utf-8"),
         ("订单组/订单服务.yaml", "gbk"),
-        ("G/系统.yaml", "gbk"),  # these bytes are also valid UTF-8
-        ("G/目录.yaml", "gbk"),
         ("G/訂單設定.yaml", "gbk"),
         ("G/配置乗.yaml", "gbk"),  # the last character ends with a backslash
         ("G/café.yaml", "utf-8"),  # these bytes are also valid GBK
         ("G/заказы.yaml", "utf-8"),
-        ("G/Größe.yaml", "cp437"),
-        ("G/café.yaml", "cp437"),
     ],
 )
 def test_names_without_the_utf8_flag_are_decoded(name, encoding):
     archive = ConfigArchive(make_zip([(make_entry(name, encoding), "a: 1")]))
     assert ([config.name for config in archive.configs], archive.losses) == ([name], [])
-    assert bool(archive.notes) is (encoding != "utf-8")
+    assert archive.notes == {f"file names such as {name!r} were read as {encoding.upper()}"}
 
 
-def test_the_unicode_path_field_takes_precedence():
-    entry, name = make_entry("G/注文.yaml", "shift_jis"), "G/注文.yaml".encode()
-    checksum = zlib.crc32("G/注文.yaml".encode("shift_jis"))
-    entry.extra = struct.pack("<2HBL", 0x7075, 5 + len(name), 1, checksum) + name
-    assert read_all(make_zip([(entry, "a")])) == {"G/注文.yaml": b"a"}
+def test_names_that_are_also_valid_utf8_follow_the_other_names():
+    names = ["G/系统.yaml", "G/目录.yaml", "G/订单.yaml"]
+    assert list(read_all(make_zip([(make_entry(name, "gbk"), "a") for name in names]))) == names
+
+
+@pytest.mark.parametrize("name", ["G/Größe.yaml", "G/café.yaml"])
+def test_names_in_another_code_page_are_rejected(name):
+    with pytest.raises(Problem, match="neither UTF-8 nor GBK"):
+        read_all(make_zip([(make_entry(name, "cp437"), "a")]))
 
 
 def test_zip64_fields_and_leading_data_are_supported(monkeypatch):

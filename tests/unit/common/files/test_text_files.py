@@ -9,6 +9,7 @@ import pytest
 from rollbook_common.files.text_encoding import (
     check_pem_encoding,
     convert_to_utf8,
+    decode_chunks,
     decode_text,
     read_text,
     read_token_file,
@@ -20,15 +21,13 @@ SAVED = {
     "UTF-8 with a mark": codecs.BOM_UTF8 + TEXT.encode(),
     "UTF-16": codecs.BOM_UTF16_LE + TEXT.encode("utf-16-le"),
     "UTF-16, big-endian": codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
-    "UTF-16 without a mark": TEXT.encode("utf-16-le"),
-    "UTF-16, big-endian, without a mark": TEXT.encode("utf-16-be"),
-    "UTF-32": codecs.BOM_UTF32_LE + TEXT.encode("utf-32-le"),
 }
 
 
 @pytest.mark.parametrize("data", SAVED.values(), ids=SAVED)
 def test_text_is_the_same_in_every_encoding(tmp_path, data):
     assert decode_text(data) == TEXT
+    assert "".join(decode_chunks(bytes([byte]) for byte in data)[0]) == TEXT
     (tmp_path / "file").write_bytes(data)
     assert read_text(tmp_path / "file") == "passwörd\nzwei\n"
 
@@ -76,53 +75,22 @@ def test_pem_in_utf16_is_rejected(tmp_path):
         file.write_text("-----BEGIN CERTIFICATE-----", encoding=encoding)
         check_pem_encoding(file)
     file.write_text("-----BEGIN CERTIFICATE-----", encoding="utf-16")
-    with pytest.raises(OSError, match="encoded as UTF-16-LE; save it as UTF-8"):
+    with pytest.raises(OSError, match="UTF-16, or UTF-32; save it as PEM"):
         check_pem_encoding(file)
 
 
-XML = '<?xml version="1.0" encoding="{}"?>\r\n<a b="encoding=\'GBK\'">{}</a>'
-HTML = '<!DOCTYPE html><!-- <meta charset="big5"> --><meta name="a" content="charset=b"><META charset={}>{}'
-OLD_HTML = "<html><head><meta http-equiv='Content-Type' content='text/html; charset={}'></head>{}</html>"
+@pytest.mark.parametrize("read", [decode_text, convert_to_utf8, lambda data: list(decode_chunks([data])[0])])
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32", "utf-32-be"])
+def test_utf32_and_utf16_without_a_mark_are_rejected_with_the_cause(read, encoding):
+    with pytest.raises(ValueError, match="UTF-32, or UTF-16 without a byte order mark; save it as UTF-8"):
+        read("a: 1\n".encode(encoding))
 
 
-@pytest.mark.parametrize("template", [XML, HTML, OLD_HTML])
-@pytest.mark.parametrize(
-    ("declared", "codec", "word"),
-    [
-        ("UTF-16", "utf-16", "配置😀"),
-        ("utf-16be", "utf-16-be", "配置"),
-        ("UTF-32", "utf-32", "配置"),
-        ("GBK", "utf-16", "配置"),
-        ("GBK", "gbk", "配置"),
-        ("gb2312", "gbk", "配置镕"),
-        ("Shift_JIS", "shift_jis", "設定"),
-        ("ISO-8859-1", "latin-1", "zwölf"),
-        ("windows-1252", "cp1252", "12 €"),
-    ],
-)
-def test_conversion_rewrites_the_declared_encoding(template, declared, codec, word):
-    converted = convert_to_utf8(template.format(declared, word).encode(codec))
-    assert converted == template.format("UTF-8", word).encode()
+def test_only_utf16_content_is_converted():
+    assert convert_to_utf8(SAVED["UTF-16"]) == convert_to_utf8(SAVED["UTF-16, big-endian"]) == TEXT.encode()
+    for data in SAVED["UTF-8 with a mark"], "a: 配置".encode("gbk"):
+        assert convert_to_utf8(data) == data
 
 
-@pytest.mark.parametrize(
-    "data",
-    [
-        XML.format("GBK", "配置").encode(),
-        XML.format("UTF-8", "zwölf").encode("latin-1"),
-        XML.format("unicode_escape", "zwölf").encode("latin-1"),
-        "page: <meta charset=gbk>配置".encode("gbk"),
-    ],
-)
-def test_valid_utf8_and_undeclared_encodings_are_not_converted(data):
-    assert convert_to_utf8(data) == data
-
-
-def test_markup_within_another_format_is_not_rewritten():
-    text = f"xml: {XML.format('GBK', '')}\nhtml: <meta charset=gbk>"
-    assert convert_to_utf8(text.encode("utf-16")) == text.encode()
-
-
-def test_content_that_contradicts_its_declaration_is_rejected():
-    with pytest.raises(ValueError, match="line 2 is not valid in the encoding that the file declares"):
-        convert_to_utf8(XML.format("GBK", "\xff").encode("latin-1"))
+def test_exported_content_keeps_its_nul_characters():
+    assert convert_to_utf8(b"a\0b", is_exported=True) == b"a\0b"

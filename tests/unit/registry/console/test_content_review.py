@@ -72,12 +72,12 @@ async def test_the_console_and_the_cli_report_the_same_findings(
         assert await run_cli(registry, "apply", "-f", str(manifest)) == shown, name
 
 
-@pytest.mark.parametrize("encoding", ["UTF-16", "GBK"])
-async def test_converted_xml_declares_utf8(registry, tmp_path, encoding):
+async def test_converted_xml_gets_a_warning_about_its_declaration(registry, tmp_path):
     template = '<?xml version="1.0" encoding="{}"?><a>配置</a>'
-    (tmp_path / "a.xml").write_text(template.format(encoding), encoding=encoding)
-    assert await run_cli(registry, "config", "put", "a.xml", str(tmp_path / "a.xml")) == []
-    assert await registry.text("/configs/a.xml") == template.format("UTF-8")
+    (tmp_path / "a.xml").write_text(template.format("UTF-16"), encoding="utf-16")
+    [warning] = await run_cli(registry, "config", "put", "a.xml", str(tmp_path / "a.xml"))
+    assert "declares the encoding UTF-16 but is stored as UTF-8" in warning
+    assert await registry.text("/configs/a.xml") == template.format("UTF-16")
 
 
 async def test_a_reader_is_rejected_before_the_draft_is_read(start):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -117,26 +115,15 @@ def test_a_secret_file_has_one_secret_per_line(tmp_path):
     assert peer_handshake.read_peer_secrets(path) == (SECRET, SECRET + b"2")
 
 
-def test_secrets_are_read_as_by_earlier_versions(tmp_path):
-    path = tmp_path / "secret"
-    path.write_bytes(codecs.BOM_UTF8 + SECRET + b"\n")
-    assert peer_handshake.read_peer_secrets(path) == (codecs.BOM_UTF8 + SECRET,)
-    path.write_bytes(b"\xff" * 20)
-    assert peer_handshake.read_peer_secrets(path) == (b"\xff" * 20,)
+def test_a_binary_secret_is_rejected_with_the_cause(tmp_path):
+    (tmp_path / "secret").write_bytes(b"\xff" * 20)
+    assert "not valid UTF-8" in expect_problem(peer_handshake.read_peer_secrets, tmp_path / "secret").detail
 
 
-def test_byte_order_marks_do_not_change_a_secret(tmp_path):
-    clean, marked = tmp_path / "clean", tmp_path / "marked"
-    clean.write_bytes(SECRET)
-    marked.write_bytes(codecs.BOM_UTF8 + SECRET + b"\r\n")
-    for one, other in (clean, marked), (marked, clean):
-        proof = peer_handshake.compute_proof(
-            peer_handshake.read_peer_secrets(one)[0], "dial", b"", b"", 1, "a"
-        )
-        assert peer_handshake.verify_proof(
-            peer_handshake.read_accepted_peer_secrets(other), proof, "dial", b"", b"", 1, "a"
-        )
-    marked.write_text(SECRET.decode() + "\r\n", encoding="utf-16", newline="")
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_byte_order_marks_do_not_change_a_secret(tmp_path, encoding):
+    marked = tmp_path / "marked"
+    marked.write_text(SECRET.decode() + "\r\n", encoding=encoding, newline="")
     assert peer_handshake.read_peer_secrets(marked) == (SECRET,)
 
 

@@ -24,7 +24,6 @@ SAVED_FILES = {
     "UTF-8 with a mark and a comment": f"# 生产\r\n{OLD}".encode("utf-8-sig"),
     "UTF-16": f"{OLD}\r\n".encode("utf-16"),
     "UTF-16 with a comment": f"# Schlüssel\r\n{OLD}".encode("utf-16"),
-    "UTF-16 without a mark": f"{OLD}\r\n".encode("utf-16-le"),
     "big-endian UTF-16": f"\ufeff{OLD}\r\n".encode("utf-16-be"),
     "leading comment and blank line": f"\n# production\n{OLD}\n".encode(),
     "unterminated comment": f"{OLD} # production".encode(),
@@ -61,8 +60,11 @@ def test_every_way_of_saving_a_file_yields_the_same_key(tmp_path, name):
 @pytest.mark.parametrize(
     "name",
     [
-        name if name in {"no final newline", "UTF-16"} else pytest.param(name, marks=pytest.mark.thorough)
+        name
+        if name in {"no final newline", "UTF-8 with a mark"}
+        else pytest.param(name, marks=pytest.mark.thorough)
         for name in SAVED_FILES
+        if "UTF-16" not in name
     ],
 )
 def test_the_commands_of_the_guide_keep_every_key_that_is_needed(tmp_path, name, is_saved_again):
@@ -107,20 +109,29 @@ def test_the_installation_creates_the_key_with_the_commands_of_the_guide(page):
     [
         f"{NEW}{OLD}\n".encode(),
         f"{NEW}\r\n".encode("utf-16") + f"{OLD}\r\n".encode("utf-16"),
-        f"{NEW}\r\n".encode("utf-16") + f"{OLD}\r\n".encode(),
         f"{NEW}\n".encode("utf-8-sig") + f"{OLD}\n".encode("utf-8-sig"),
         f"# 上线\r\n{NEW}\r\n{OLD}\r\n".encode("utf-16"),
     ],
-    ids=["one line", "UTF-16 twice", "UTF-16 and UTF-8", "two marks", "newline byte in a UTF-16 comment"],
+    ids=["one line", "UTF-16 twice", "two marks", "newline byte in a UTF-16 comment"],
 )
 def test_concatenated_files_keep_their_keys_in_order(tmp_path, content):
     assert read_ids(tmp_path, content) == [NEW_ID, OLD_ID]
 
 
+@pytest.mark.parametrize("ending", ["", "\n", "\r\n"])
+@pytest.mark.parametrize("encodings", [("utf-8", "utf-16"), ("utf-16", "utf-8"), ("utf-16-le", "utf-16-le")])
+def test_the_error_for_mixed_encodings_shows_a_command_that_repairs_the_file(tmp_path, encodings, ending):
+    with pytest.raises(Problem, match="mixes UTF-16 with another encoding") as raised:
+        read_ids(tmp_path, f"{NEW}\r\n".encode(encodings[0]) + f"{OLD}{ending}".encode(encodings[1]))
+    command = raised.value.detail.split("`")[1].replace("NEW_FILE", "repaired").replace("FILE", "keys")
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+    assert read_keys_file(tmp_path / "repaired").ids == [NEW_ID, OLD_ID]
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("line", ["none", "NONE ", '"None"', "none # for the rollback"])
 def test_none_can_be_written_in_any_style(tmp_path, line, encoding):
-    assert read_ids(tmp_path, f"{line}\r\n".encode(encoding) + OLD.encode()) == ["none", OLD_ID]
+    assert read_ids(tmp_path, f"{line}\r\n{OLD}".encode(encoding)) == ["none", OLD_ID]
 
 
 @pytest.mark.parametrize(

@@ -1121,12 +1121,9 @@ async def test_wrong_password_prevents_startup_and_names_the_flag(etcd, serve, o
         await open_store(url, access=login(url))
 
 
-@pytest.mark.parametrize("known", ["secret", "\ufeffsecret"])
-async def test_a_password_works_with_and_without_its_files_byte_order_mark(
-    etcd, serve, open_store, login, tmp_path, known
-):
+async def test_a_byte_order_mark_is_not_part_of_the_password(etcd, serve, open_store, login, tmp_path):
     (tmp_path / "password").write_text("secret\r\n", encoding="utf-8-sig", newline="")
-    etcd.password = known
+    etcd.password = "secret"
     url, _ = await serve()
     store, _ = await open_store(url, access=login(url))
     await store.write_batch([KeyChange("a", b"1")])

@@ -83,8 +83,8 @@ def peer_certificate(raw):
         (lambda c, k: k.unlink(), "--tls-key-file", "No such file"),
         (lambda c, k: k.write_text("hello"), "--tls-key-file", "key is missing or encrypted"),
         (lambda c, k: k.write_bytes(other_key(k)), "--tls-key-file", "key does not match the certificate"),
-        (lambda c, k: c.write_text(c.read_text(), "utf-16"), "--tls-certificate-file", "encoded as UTF-16"),
-        (lambda c, k: k.write_text(k.read_text(), "utf-16"), "--tls-key-file", "encoded as UTF-16"),
+        (lambda c, k: c.write_text(c.read_text(), "utf-16"), "--tls-certificate-file", "UTF-16"),
+        (lambda c, k: k.write_text(k.read_text(), "utf-16"), "--tls-key-file", "UTF-16"),
     ],
     ids=["no certificate", "no PEM", "no key", "no PEM as key", "another key", "UTF-16", "UTF-16 as key"],
 )

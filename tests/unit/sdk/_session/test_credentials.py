@@ -27,7 +27,7 @@ def test_file_holds_a_token_or_a_name_and_password(data, shown, tmp_path):
 @pytest.mark.parametrize("data", [b"", b"\n", b"a\nb", b"a:b\nc:d", "tokén".encode(), b"ann:\xe4", b"\x00"])
 def test_file_without_credentials_is_rejected(data, tmp_path):
     (tmp_path / "login").write_bytes(data)
-    with pytest.raises(OSError, match=r"does not contain valid credentials|saved in another encoding"):
+    with pytest.raises(OSError, match=r"does not contain valid credentials|saved in another encoding|NUL"):
         read_token_file(tmp_path / "login")
 
 

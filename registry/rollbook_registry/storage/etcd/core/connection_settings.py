@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import dataclasses
 import errno
@@ -12,7 +11,7 @@ import structlog
 
 from rollbook.backoff import compute_backoff
 from rollbook.net.tls_context import make_verifying_context
-from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, check_pem_encoding, read_text
+from rollbook_common.files.text_encoding import check_pem_encoding, read_text
 from rollbook_common.net.tls import FileReloader, ValidityPeriod, find_ca_date_fault, read_validity_period
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
 
@@ -36,20 +35,13 @@ class EtcdAccess:
     user: str = ""
     password_file: Path | None = None
 
-    def read_passwords(self) -> tuple[str, ...]:
-        """Return the passwords to try, in order.
-
-        If the file starts with a byte order mark, return the password both without and with the mark. The
-        etcd user may have been created from the same file, in which case the mark is part of its password.
-        """
+    def read_password(self) -> str:
         if self.password_file is None:
-            return ("",)
+            return ""
         try:
-            password = read_text(self.password_file).split("\n", 1)[0].rstrip("\r")
+            return read_text(self.password_file).split("\n", 1)[0].rstrip("\r")
         except ValueError as error:
             raise OSError(errno.EINVAL, str(error), str(self.password_file)) from None
-        marked = self.password_file.read_bytes().startswith(codecs.BOM_UTF8)
-        return (password, BYTE_ORDER_MARK + password) if marked else (password,)
 
 
 class _ClientTls(NamedTuple):

@@ -156,8 +156,8 @@ def test_a_record_that_changes_while_a_pipe_is_read_fails_the_import_before_any_
     assert b'"key":"a"' not in run("export", database).stdout_bytes
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
-def test_a_file_in_any_encoding_is_read_again_in_key_order(tmp_path, encoding):
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_with_a_byte_order_mark_is_read_again_in_key_order(tmp_path, encoding):
     # In UTF-16, the bytes of a line feed also occur between these characters.
     value = '"\u0a41\u0100\u0a41"'
     text = "".join(f'{{"key":"{key}","value":{value}}}\r\n' for key in "cab")

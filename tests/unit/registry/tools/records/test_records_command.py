@@ -82,12 +82,12 @@ def test_each_record_is_a_line_with_unchanged_json():
         lambda data: data.replace(b"\n", b"\r\n"),
         # PowerShell's `>` decodes a program's output with the console's code page and saves it as UTF-16.
         lambda data: data.decode("cp850").replace("\n", "\r\n").encode("utf-16"),
-        lambda data: data.decode("cp1252").encode("utf-16-be"),
+        lambda data: codecs.BOM_UTF16_BE + data.decode("cp1252").encode("utf-16-be"),
         lambda data: data + b"\n\n",
     ],
     ids=["mark", "CRLF", "PowerShell", "UTF-16", "empty lines"],
 )
-def test_an_export_is_read_in_any_encoding(saved):
+def test_an_export_is_read_as_editors_and_shells_save_it(saved):
     assert parse_export(saved(exported(GOOD))) == (GOOD, [])
 
 
