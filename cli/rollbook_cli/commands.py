@@ -41,7 +41,6 @@ from rollbook_cli.manifests.config_map_wait import wait_for_config_maps
 from rollbook_cli.manifests.delete import delete_manifests
 from rollbook_cli.manifests.export import export_manifests
 from rollbook_cli.migration.command import migration_commands
-from rollbook_cli.old_names import OLD_COMMANDS
 from rollbook_cli.services.describe import describe_services, dismiss_outage
 from rollbook_cli.services.explain_and_events import explain_instances, list_events
 from rollbook_cli.services.get import list_instances
@@ -137,7 +136,6 @@ def config_commands() -> None:
             show_version,
         ],
     },
-    commands=OLD_COMMANDS,
 )
 @click.version_option(__version__)
 @click.option(

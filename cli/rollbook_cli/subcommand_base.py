@@ -100,8 +100,7 @@ class GroupWithGlobalOptions(_TakesGlobalOptions, CommandGroup):
         name, *rest = args
         other = name[:-1] if name.endswith("s") else f"{name}s"
         group = self.commands.get(other)
-        # `overrides` is also a command of its own, which takes no arguments.
-        if isinstance(group, click.Group) and (name not in self.commands or (rest and rest[0][:1] != "-")):
+        if name not in self.commands and isinstance(group, click.Group):
             name = other
         elif name not in self.commands and (synonym := _SYNONYMS.get(name, "")) in self.commands:
             name = synonym

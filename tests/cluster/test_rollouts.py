@@ -158,7 +158,7 @@ def test_pods_that_connect_from_one_address_are_selected_and_judged_separately(f
 async def test_pods_without_instances_are_judged_by_kubernetes_and_ctrl_c_reaches_the_command(fleet, cluster):
     fleet.publish("pool: 1")
     fleet.deploy(3, registers=False)
-    code, result = await asyncio.to_thread(fleet.roll_out, "pool: 0", "--require-health")
+    code, result = await asyncio.to_thread(fleet.roll_out, "pool: 0", "--require-evidence=address")
     assert (code, [step["clients"] for step in result["steps"]]) == (1, [1])
     assert result["failure"]["reason"] in {"a container in its pod restarted", "its pod became unready"}
     fleet.wait_for_content("pool: 1")
@@ -181,7 +181,9 @@ async def test_pods_without_instances_are_judged_by_kubernetes_and_ctrl_c_reache
         await terminal.shows("may still be active")
         assert await terminal.process.wait() == 130
 
-    code, result = await asyncio.to_thread(fleet.roll_out, "pool: 2", "--require-health", "--pause", "2s")
+    code, result = await asyncio.to_thread(
+        fleet.roll_out, "pool: 2", "--require-evidence=address", "--pause", "2s"
+    )
     assert (code, result["evidence"], result["steps"][-1]["seen"]["may_be_unread"]) == (0, "health", 3)
 
 

@@ -24,7 +24,7 @@ var ping, goodbye = []byte("\x81\xa4type\xa4ping"), []byte("\xa4type\xa7goodbye"
 
 // keepSession maintains the session of the pod's sidecar, and reconnects with the backoff of the SDK.
 func (p *pod) keepSession(onReady func()) {
-	description := fmt.Sprintf("process=%032x&parse_errors=true&reloads=false&checks=false&check_time=0", rand.Uint64())
+	description := fmt.Sprintf("process=%032x&reloads=false&checks=false&check_time=0", rand.Uint64())
 	backoff, skipsDelay := *minBackoff, false
 	for !p.isStopped.Load() {
 		ws, err := p.openWebSocket("/session", "rollbook.v1.msgpack", description, time.Now().Add(*connectTimeout))

@@ -203,7 +203,7 @@ async def _revoke_token(saved: SavedContext) -> None:
 
 class _Identity(msgspec.Struct):
     client: str
-    client_type: str = ""  # older registries omit it
+    client_type: str
 
 
 @api_command("whoami")

@@ -90,7 +90,6 @@ class Role(msgspec.Struct, kw_only=True):
     kubernetes_namespaces: list[str] = []
     anonymous: bool = False
     grants: list[Grant] = []
-    # Unset unless they are used, because older registries reject fields that they do not know.
     service_grants: list[ServiceGrant] | msgspec.UnsetType = msgspec.UNSET
     built_in: bool | msgspec.UnsetType = msgspec.UNSET
     etag: str | msgspec.UnsetType = msgspec.UNSET
@@ -143,8 +142,8 @@ class _RoleList(msgspec.Struct):
 class Permissions(msgspec.Struct):
     client: str
     configs: list[Grant]
-    services: list[ServiceGrant] = []
-    services_enforced: bool = False
+    services: list[ServiceGrant]
+    services_enforced: bool
 
 
 async def fetch_roles(api: ApiClient) -> list[Role]:
@@ -282,12 +281,9 @@ async def _replace_role(api: ApiClient, role: str, wanted: Role, *, yes: bool) -
     try:
         current, unchanged = await _fetch_role(api, role)
     except RefusedError as error:
-        if error.code not in {"not_found", "method_not_allowed"}:
+        if error.code != "not_found":
             raise
-        # Older registries can only list roles.
-        listed = [] if error.field else await fetch_roles(api)
-        current = next((each for each in listed if each.role == role), Role())
-        unchanged = require_unchanged(None if error.field else "")
+        current, unchanged = Role(), require_unchanged(None)
     if current.built_in and not wanted.permissions:
         current.grants = []  # the registry preserves built-in grants, so do not report them as removed
     kept = wanted.list_entries()

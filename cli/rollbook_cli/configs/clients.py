@@ -62,10 +62,8 @@ async def _warn_of_misplaced_clients(api: ApiClient, data_id: str) -> None:
     try:
         report = await api.fetch_json("/config-mismatches", config_delivery.ConfigMismatches, scoped=False)
     except click.ClickException as error:
-        # The route requires an administrator, and older registries do not have it.
-        if not (
-            isinstance(error, RefusedError) and error.code in {"unauthenticated", "forbidden", "not_found"}
-        ):
+        # The route requires an administrator.
+        if not (isinstance(error, RefusedError) and error.code in {"unauthenticated", "forbidden"}):
             click.echo(
                 f"Warning: other namespaces and groups could not be checked: {error.message}", err=True
             )
@@ -84,12 +82,6 @@ async def _warn_of_misplaced_clients(api: ApiClient, data_id: str) -> None:
 async def fetch_client_report(api: ApiClient, data_id: str) -> tuple[dict[str, Any], str]:
     """Return the state of a configuration's clients, both for JSON output and as text."""
     found = await api.fetch_json(f"{config_url_path(data_id)}/clients", ConfigClients)
-    # Older registries report only whether a client has received the content.
-    delivered = found.current if found.delivered is None else found.delivered
-    for client in found.clients:
-        client.state = client.state or (
-            config_delivery.DELIVERED if client.current else config_delivery.OUTDATED
-        )
     has_reasons = any(c.reason for c in found.clients)
     rows: list[tuple[str, ...]] = [
         ("CLIENT", "ADDRESS", "PROTOCOL", "CONTENT", "SINCE (UTC)", "REASON" if has_reasons else "")
@@ -108,9 +100,9 @@ async def fetch_client_report(api: ApiClient, data_id: str) -> tuple[dict[str, A
     if any(c.services for c in found.clients):
         services = ["SERVICE", *(",".join(c.services[:1]) for c in found.clients)]
         rows = [(*row[:-1], service, row[-1]) for row, service in zip(rows, services, strict=True)]
-    verb = "is" if 1 in {delivered, found.total} else "are"
+    verb = "is" if 1 in {found.delivered, found.total} else "are"
     verdict = (
-        f"{delivered:,} of {format_count(found.total, 'client')} {verb} up to date."
+        f"{found.delivered:,} of {format_count(found.total, 'client')} {verb} up to date."
         if found.total
         else f"No clients are watching {data_id}."
     )
@@ -122,12 +114,12 @@ async def fetch_client_report(api: ApiClient, data_id: str) -> tuple[dict[str, A
         waiting = format_count(found.total, "client")
         verdict = f"{data_id} does not exist in this namespace and group, and {waiting} {verb} watching it."
     elif found.total and not has_content:
-        reached = f"{delivered:,} of {format_count(found.total, 'client')}"
+        reached = f"{found.delivered:,} of {format_count(found.total, 'client')}"
         verdict = f"{data_id} was deleted, and the deletion has reached {reached}."
     for warning in describe_kept_clients(found, make_key(api, data_id)):
         verdict += f"\nThe {warning}."
     result = select_fields(found, "total", "current", "silent_replicas") | {
-        "delivered": delivered,
+        "delivered": found.delivered,
         "missing": is_missing,
         "clients": [select_fields(c, *_PRINTED_FIELDS) for c in found.clients],
     }

@@ -5,7 +5,6 @@ Content is handled as bytes, so that line endings and byte order marks survive a
 
 from __future__ import annotations
 
-import contextlib
 import signal
 import sys
 from pathlib import Path
@@ -23,7 +22,7 @@ from rollbook.model.identifiers import check_data_id
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
 from rollbook_cli.completion import CONFIG_NAME
-from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.output import exit_codes
 from rollbook_cli.subcommand_base import handle_interrupts
 from rollbook_common.files.text_encoding import convert_to_utf8
@@ -31,7 +30,7 @@ from rollbook_common.program.progress import track_progress
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable
 
     from rollbook_cli.connection.api_client import ApiClient
 
@@ -76,17 +75,8 @@ data_id_argument = click.argument(
 note_option = click.option("--note", help="Description of the change, shown by `rollbook config history`.")
 
 
-@contextlib.contextmanager
-def note_query(note: str | None) -> Iterator[dict[str, str]]:
-    """Yield the query parameters for ``--note``, and explain the error of a registry that predates notes."""
-    try:
-        yield {"note": note} if note else {}
-    except RefusedError as error:
-        if note and is_unknown_parameter(error):
-            raise click.ClickException(
-                "this registry is too old to store change notes; omit --note"
-            ) from None
-        raise
+def make_note_query(note: str | None) -> dict[str, str]:
+    return {"note": note} if note else {}
 
 
 def data_id_pattern_argument(**options: Any) -> Callable[[CommandT], CommandT]:
@@ -146,22 +136,18 @@ async def write_config(
     is_import: bool = False,
 ) -> None:
     """Publish content with its metadata, using the batch endpoint if query parameters cannot carry it all."""
-    with note_query(note) as query:
-        if is_import:
-            query["import"] = "true"
-        if details.keys() <= _QUERY_DETAILS and len(quote(str(details | query))) <= _MAX_QUERY_LENGTH:
-            query |= {
-                name: value if isinstance(value, str) else ",".join(value) for name, value in details.items()
-            }
-            headers = make_precondition(expected_md5)
-            await api.send_json(
-                "PUT", config_url_path(data_id), msgspec.Raw, text, query=query, headers=headers
-            )
-        else:
-            item = {**api.scope, "data_id": data_id, "text": text.decode(), "md5": expected_md5, **details}
-            await api.send_json(
-                "POST", "/configs", msgspec.Raw, {"configs": [item]}, query=query, scoped=False
-            )
+    query = make_note_query(note)
+    if is_import:
+        query["import"] = "true"
+    if details.keys() <= _QUERY_DETAILS and len(quote(str(details | query))) <= _MAX_QUERY_LENGTH:
+        query |= {
+            name: value if isinstance(value, str) else ",".join(value) for name, value in details.items()
+        }
+        headers = make_precondition(expected_md5)
+        await api.send_json("PUT", config_url_path(data_id), msgspec.Raw, text, query=query, headers=headers)
+    else:
+        item = {**api.scope, "data_id": data_id, "text": text.decode(), "md5": expected_md5, **details}
+        await api.send_json("POST", "/configs", msgspec.Raw, {"configs": [item]}, query=query, scoped=False)
 
 
 async def change_after_question(

@@ -11,7 +11,7 @@ from rollbook.patterns import matches_wildcards
 from rollbook_cli.completion import CONFIG_NAME
 from rollbook_cli.configs.clients import fetch_client_report
 from rollbook_cli.configs.content import PRINTED_FIELDS, fetch_config_pages
-from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import describe_namespace, warn_of_unknown_namespace
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command
@@ -52,12 +52,7 @@ async def describe_configs(api: ApiClient, data_ids: tuple[str, ...], output: st
 
 async def _fetch_details(api: ApiClient, pattern: str) -> list[dict[str, Any]]:
     regular = {info.data_id: info for info in await fetch_config_pages(api, search=pattern)}
-    try:
-        gray = {info.data_id: info for info in await fetch_config_pages(api, search=pattern, gray="true")}
-    except RefusedError as error:
-        if not is_unknown_parameter(error):
-            raise
-        gray = {}
+    gray = {info.data_id: info for info in await fetch_config_pages(api, search=pattern, gray="true")}
     return [
         select_fields(info, *PRINTED_FIELDS, "rollout")
         | {"version": info.version if name in regular else None, "gray_release": name in gray}

@@ -43,7 +43,6 @@ def format_text_diff(old: bytes, new: bytes, *, old_name: str, new_name: str, ty
 
 
 def make_reveal_query() -> dict[str, str]:
-    """Always send the parameter, so that a registry that cannot mask a diff rejects the request."""
     return {"reveal": "true" if reveals_secrets() else "false"}
 
 

@@ -24,8 +24,8 @@ from rollbook_cli.configs.content import (
     convert_text,
     data_id_argument,
     fetch_formal_text,
+    make_note_query,
     note_option,
-    note_query,
     publish_text,
     warn_of_syntax_error,
 )
@@ -118,8 +118,9 @@ async def edit_config(api: ApiClient, data_id: str, *, yes: bool, note: str | No
                 return
         check_text(text, data_id)
         try:
-            with note_query(note) as query:
-                published = await publish_text(api, data_id, text, expected_md5=present.md5, details=query)
+            published = await publish_text(
+                api, data_id, text, expected_md5=present.md5, details=make_note_query(note)
+            )
         except RefusedError as error:
             if error.code != "precondition_failed":
                 raise

@@ -14,7 +14,6 @@ from rollbook.model.configs import (
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
 from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_pattern_argument, fetch_config_pages
-from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.connection.namespace_titles import (
     add_title_column,
     describe_namespace,
@@ -53,9 +52,7 @@ async def list_configs(api: ApiClient, data_id: str, output: str, *, all_namespa
         gray = _index(await api.list_configs(filters | {"gray": "true"}))
     except click.ClickException as error:
         # A single corrupted configuration fails this request, but it must not hide all the others.
-        is_too_old = isinstance(error, RefusedError) and is_unknown_parameter(error)
-        reason = "this registry is too old to list them" if is_too_old else error.message
-        click.echo(f"Warning: gray releases are not shown: {reason}", err=True)
+        click.echo(f"Warning: gray releases are not shown: {error.message}", err=True)
     rows = [("NAMESPACE", "GROUP", "NAME", "TYPE", "VERSION", "GRAY RELEASE", "CHANGED (UTC)", "BY")]
     result = []
     for key, info in sorted((gray | regular).items()):

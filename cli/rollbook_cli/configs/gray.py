@@ -20,8 +20,8 @@ from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import (
     STANDARD_INPUT,
     data_id_argument,
+    make_note_query,
     note_option,
-    note_query,
     read_text_argument,
     warn_of_syntax_error,
 )
@@ -145,8 +145,7 @@ async def start_gray_release(
     text = read_text_argument(file)
     path = _gray_url_path(data_id, BETA if ips else f"{TAG_PREFIX}{tag}")
     rule = {"ips": ",".join(ips)} if ips else {}
-    with note_query(note) as query:
-        release = await api.send_json("PUT", path, GrayVersion, text, query=rule | query)
+    release = await api.send_json("PUT", path, GrayVersion, text, query=rule | make_note_query(note))
     warn_of_syntax_error(data_id, text, release.version.type)
     click.echo(f"Published gray release {release.gray} of {data_id} for {release.recipients}")
     if ips:
@@ -167,10 +166,9 @@ async def promote_gray_release(
     """
     name = await _choose_release(api, data_id, name, tag)
     await _warn_of_newer_version(api, data_id, name)
-    with note_query(note) as query:
-        published = await api.send_json(
-            "POST", f"{_gray_url_path(data_id, name)}/promote", ConfigInfo, query=query
-        )
+    published = await api.send_json(
+        "POST", f"{_gray_url_path(data_id, name)}/promote", ConfigInfo, query=make_note_query(note)
+    )
     click.echo(f"Promoted gray release {name} of {data_id} (now version {published.version})")
     await warn_of_kept_clients(api, data_id)
 

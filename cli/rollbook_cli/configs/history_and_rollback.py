@@ -9,7 +9,7 @@ import click
 
 from rollbook.model.config_responses import ConfigHistory, ConfigInfo
 from rollbook.net.http_client import config_url_path
-from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_argument, note_option, note_query
+from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_argument, make_note_query, note_option
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command
@@ -64,8 +64,7 @@ async def roll_back_config(api: ApiClient, data_id: str, version: int | None, no
     history: list[ConfigInfo] = []
     with contextlib.suppress(click.ClickException):  # A rollback does not require read access.
         history = (await api.fetch_json(f"{config_url_path(data_id)}/history", ConfigHistory)).versions
-    with note_query(note) as noted:
-        published = await api.send_json("POST", path, ConfigInfo, query=query | noted)
+    published = await api.send_json("POST", path, ConfigInfo, query=query | make_note_query(note))
     old = "the previous version" if version is None else f"version {version}"
     if history and history[0].version == published.version:
         click.echo(f"{data_id} is unchanged, because it already matches {old}")

@@ -38,7 +38,7 @@ from rollbook_cli.configs.content import (
 )
 from rollbook_cli.configs.directories import DirectoryWriter, iter_directory_files, read_export_origins
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
-from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.connection.namespace_titles import describe_namespace, format_namespace
 from rollbook_cli.connection.write_target import check_write_target, find_unread_namespaces
@@ -161,14 +161,7 @@ def _open_writer(target: Path) -> Iterator[ArchiveWriter | DirectoryWriter]:
 
 
 async def _warn_of_gray_releases(api: ApiClient, **filters: str) -> None:
-    try:
-        found = await fetch_config_pages(api, gray="true", **filters)
-    except RefusedError as error:
-        if not is_unknown_parameter(error):
-            raise
-        _warn("gray releases are not exported, and this registry is too old to list them")
-        return
-    for info in found:
+    for info in await fetch_config_pages(api, gray="true", **filters):
         _warn(f"the gray releases of {info.group}/{info.data_id} are not exported")
 
 
@@ -517,23 +510,15 @@ async def _publish(api: ApiClient, archive: _Source, item: _PlannedImport, note:
     config, text = item.config, _read_again(archive, item)
     if compute_md5(text) != item.md5:
         raise click.ClickException("the file has changed since the import started")
-    write = partial(
-        write_config,
+    await write_config(
         api,
         config.data_id,
         check_text(text, "the content"),
         expected_md5=item.present_md5,
         details={"namespace": _locate(api, config).namespace, "group": config.group, **config.details},
         note=note,
+        is_import=True,  # Imports are exempt from --reject-broken-configs.
     )
-    try:
-        await write()
-    except RefusedError as error:
-        if (error.code, error.field) != ("bad_value", "content"):
-            raise
-        # Imports are exempt from --reject-broken-configs. Ask for the exemption only when it is needed,
-        # because older registries reject the parameter.
-        await write(is_import=True)
 
 
 @contextlib.contextmanager

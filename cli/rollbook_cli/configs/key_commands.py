@@ -15,8 +15,8 @@ from rollbook_cli.configs.content import (
     check_text,
     data_id_argument,
     fetch_formal_text,
+    make_note_query,
     note_option,
-    note_query,
     publish_text,
     read_string_argument,
     warn_of_syntax_error,
@@ -253,8 +253,9 @@ async def _publish(
         click.echo(f"{data_id} in namespace {namespace} was not changed (dry run)")
     else:
         try:
-            with note_query(note) as query:
-                published = await publish_text(api, data_id, content, expected_md5=present.md5, details=query)
+            published = await publish_text(
+                api, data_id, content, expected_md5=present.md5, details=make_note_query(note)
+            )
         except RefusedError as error:
             if error.code != "precondition_failed":
                 raise

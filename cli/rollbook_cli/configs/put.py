@@ -12,8 +12,8 @@ from rollbook.model.configs import CONFIG_TYPES, guess_config_type
 from rollbook_cli.configs.content import (
     STANDARD_INPUT,
     data_id_argument,
+    make_note_query,
     note_option,
-    note_query,
     publish_text,
     read_text_argument,
     warn_of_syntax_error,
@@ -62,9 +62,9 @@ async def put_config(
         check_config_details(details, "--")
     except Problem as problem:
         raise click.ClickException(problem.detail) from None
-    with note_query(note) as query:
-        query |= {name: value for name, value in details.items() if value is not None}
-        published = await publish_text(api, data_id, text, expected_md5=expected_md5, details=query)
+    query = make_note_query(note)
+    query |= {name: value for name, value in details.items() if value is not None}
+    published = await publish_text(api, data_id, text, expected_md5=expected_md5, details=query)
     warn_of_syntax_error(data_id, text, published.type or guess_config_type(data_id))
     click.echo(f"{data_id} published (version {published.version})")
     await warn_of_kept_clients(api, data_id)

@@ -122,11 +122,10 @@ async def _find_candidates(
 ) -> list[tuple[str, ConfigKey, str]]:
     """Return the displayed name, key and gray name of each version that may contain the string."""
     titles, matchers = await fetch_titles(api), [compile_wildcards(pattern) for pattern in patterns or "*"]
-    # The search cannot find a string that contains a line ending, and older registries do not support it. In
-    # those cases, list all configurations. Do not filter that list by content, because the string can be a
-    # secret and would appear in the URL.
-    found = await fetch_matches(api, old[:MAX_TEXT_LENGTH], filters) if old.isprintable() else None
-    if found is not None:
+    # The search cannot find a string that contains a line ending. In that case, list all configurations. Do
+    # not filter that list by content, because the string can be a secret and would appear in the URL.
+    if old.isprintable():
+        found = await fetch_matches(api, old[:MAX_TEXT_LENGTH], filters)
         versions = [(ConfigKey(m.namespace, m.group, m.data_id), m.gray) for m in found.matches]
     else:
         versions = [

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from rollbook.model.config_responses import ADDRESS_EVIDENCE, Proposal
+from rollbook.model.config_responses import Proposal
 from rollbook_cli.configs.changed_lines import reveal_option
 from rollbook_cli.configs.content import STANDARD_INPUT, data_id_argument, note_option, read_text_argument
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
@@ -97,7 +97,6 @@ def _interrupt_on_termination() -> Iterator[None]:
     type=click.Choice(REQUIRABLE_EVIDENCE),
     help="Fail if the evidence of any client's health is weaker than this level.",
 )
-@click.option("--require-health", is_flag=True, hidden=True)  # an alias of --require-evidence address
 @click.option(
     "--new-pods", is_flag=True, help="Also release the content to pods that start during the rollout."
 )
@@ -127,7 +126,6 @@ async def roll_out_config(
     pause: float,
     timeout: float,
     require_evidence: str | None,
-    require_health: bool,
     new_pods: bool,
     force: bool,
     proposal: bool,
@@ -154,8 +152,7 @@ async def roll_out_config(
         raise click.UsageError("--etag requires --proposal")
     else:
         text = read_text_argument(STANDARD_INPUT if file is None else file)
-    evidence = require_evidence or (ADDRESS_EVIDENCE if require_health else "")
-    options = RolloutOptions(steps, pause, timeout, evidence, force=force, new_pods=new_pods)
+    options = RolloutOptions(steps, pause, timeout, require_evidence or "", force=force, new_pods=new_pods)
     release = RolloutRelease(api, data_id, text, options, etag=etag, note=note)
     with _interrupt_on_termination():
         result = await _run_and_print(release, options, output=output)

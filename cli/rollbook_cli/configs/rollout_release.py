@@ -115,7 +115,7 @@ class RolloutRelease:
             syntax_error = describe_breakage(self.data_id, regular.type, self.text, previous.body)
         if not syntax_error and not is_unchanged:
             warn_of_syntax_error(self.data_id, self.text, regular.type)
-        change = StagedChange(self.text, b"", find_precedent(self.md5, history), syntax_error, regular.type)
+        change = StagedChange(self.text, b"", find_precedent(self.md5, history), syntax_error)
         beta, stop_first = await self._fetch_beta(), f"stop it first with `{self.stop_command}`"
         if beta is not None and beta.version.md5 != self.md5:
             if is_unchanged or change.precedent is Precedent.NONE:
@@ -158,12 +158,7 @@ class RolloutRelease:
     async def poll_clients(self, delay: float) -> tuple[list[ConfigClients], float]:
         """Return all clients and the time of the response, unless someone has interfered with the rollout."""
         await asyncio.sleep(delay)
-        try:
-            found = await self._send("GET", "/clients", ConfigClients, query={"size": str(MAX_GRAY_IPS)})
-        except RefusedError as error:
-            if error.field != "size":
-                raise
-            raise RolloutError("the registry is too old to list all clients; upgrade it") from None
+        found = await self._send("GET", "/clients", ConfigClients, query={"size": str(MAX_GRAY_IPS)})
         now = time.monotonic()
         self._check_login_lasts(0)
         self._check_not_replaced(found)

@@ -9,7 +9,6 @@ import click
 import msgspec
 
 from rollbook_cli.configs.content import read_string_argument
-from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import (
     describe_namespace,
     fetch_titles,
@@ -55,11 +54,6 @@ async def search_configs(api: ApiClient, text: str, output: str, *, all_namespac
     if is_option_given("group"):
         query["group"] = api.scope["group"]
     found = await fetch_matches(api, wanted, query)
-    if found is None and text != "-":
-        click.echo("Warning: retrying with TEXT in the URL, where proxies can log it", err=True)
-        found = await fetch_matches(api, "", query | {"text": wanted})
-    if found is None:
-        raise click.ClickException("this server is a sidecar, or a registry too old for this search")
     for name in found.unparsed:
         click.echo(f"Warning: {name} may define this key, but it has a syntax error", err=True)
     if found.unsearched:
@@ -86,17 +80,11 @@ async def search_configs(api: ApiClient, text: str, output: str, *, all_namespac
         raise click.exceptions.Exit(exit_codes.NOT_FOUND)
 
 
-async def fetch_matches(api: ApiClient, text: str, query: dict[str, str]) -> ConfigMatches | None:
-    """Search without putting the text in a URL. Return ``None`` if the server does not support that."""
+async def fetch_matches(api: ApiClient, text: str, query: dict[str, str]) -> ConfigMatches:
+    """Search without putting the text in a URL, where proxies could log it."""
     found, headers = ConfigMatches(), {"Search-Text": quote(text)}
     while True:
-        try:
-            response = await api.send("GET", "/config-search", query=query, headers=headers)
-        except RefusedError as error:
-            # An older registry ignores the header, and reports that the parameter is missing.
-            if error.code == "not_found" or (error.field == "text" and 0 < len(text) <= MAX_TEXT_LENGTH):
-                return None
-            raise
+        response = await api.send("GET", "/config-search", query=query, headers=headers)
         page = api.decode(response, ConfigMatches)
         found.matches += page.matches
         found.unparsed += page.unparsed

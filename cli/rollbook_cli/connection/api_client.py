@@ -186,7 +186,7 @@ class ApiClient(HttpClient):
                 return ""
             if is_placeholder:
                 return "incorrect username or password, or the user does not exist yet"
-            return "the registry accepts this login only on the Nacos API; upgrade it or use --token-file"
+            return error.message
         if found.client == username or is_placeholder:
             return ""
         return "with --auth none, only the Nacos API accepts logins; start the registry with --auth users"
@@ -303,8 +303,3 @@ def parse_at_option(address: str) -> str:
     raise click.UsageError(
         f"invalid --at {address!r}: must be HOST, HOST:PORT, or an http:// or https:// URL"
     )
-
-
-def is_unknown_parameter(error: RefusedError) -> bool:
-    """Return whether the registry is too old to know one of the request's query parameters."""
-    return error.field == "query"

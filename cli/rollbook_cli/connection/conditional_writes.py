@@ -1,7 +1,7 @@
 """Read-modify-write cycles that do not overwrite the changes of other clients.
 
 A command reads a record, sends the record's ETag with its write, and starts over if the registry reports that
-the record has changed. Older registries send no ETags and ignore preconditions, so the last write wins there.
+the record has changed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def require_unchanged(etag: str | None) -> dict[str, str]:
     """Return the headers that make a write fail if the record has changed since it was read.
 
     Args:
-        etag: ``None`` if the record did not exist, or an empty string if the registry sent no ETag.
+        etag: ``None`` if the record did not exist, or an empty string if a proxy removed the ETag.
     """
     if etag is None:
         return {"If-None-Match": "*"}

@@ -64,13 +64,12 @@ async def list_drift(api: ApiClient, output: str) -> None:
 
     If no operator is connected, the command reports that it cannot detect drift and exits with 0.
     """
-    report = await api.fetch_json("/disagreements", DriftReport, scoped=False)
+    report = await api.fetch_json("/drift", DriftReport, scoped=False)
     found = report.disagreements
-    no_drift = {
-        True: "No drift detected between Kubernetes and the registry.",
-        False: f"Drift cannot be detected: {_NO_OPERATOR}.",
-        None: "The registry reports no drift. It can detect drift only while an operator is connected.",
-    }[report.operator_connected]
+    if report.operator_connected:
+        no_drift = "No drift detected between Kubernetes and the registry."
+    else:
+        no_drift = f"Drift cannot be detected: {_NO_OPERATOR}."
     rows = [("KIND", "AGE", "POD (UID)", "ADDRESSES", "SERVICES", "REASON")]
     rows += [
         (d.kind, f"{d.seconds:.0f} s", d.owner, ",".join(d.addresses), ",".join(d.services), d.because)
@@ -128,8 +127,8 @@ async def compare_with_kubernetes(
             raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND if differs else exit_codes.SUCCESS)
         async with open_kubernetes_client(kubeconfig) as kube:
             await _wait_until_settled(api, wait)
-            report = await api.fetch_json("/disagreements", DriftReport, scoped=False)
-            if report.operator_connected is False:
+            report = await api.fetch_json("/drift", DriftReport, scoped=False)
+            if not report.operator_connected:
                 click.echo(f"Warning: {_NO_OPERATOR}, so it does not follow changes to pods.", err=True)
             pods, drift = await _compare_pods_with_registry(api, kube)
             if drift:

@@ -87,12 +87,7 @@ async def _update(api: ApiClient, state: TopState) -> None:
     cluster = None
     with contextlib.suppress(RefusedError):
         cluster = await api.fetch_json("/cluster", ClusterView, scoped=False)
-    try:
-        outages = (await api.fetch_json("/outages", OutageReport, scoped=False)).outages
-    except RefusedError as error:
-        if error.code != "not_found":  # an older registry
-            raise
-        outages = []
+    outages = (await api.fetch_json("/outages", OutageReport, scoped=False)).outages
     state.outages = {outage.key: outage for outage in outages}
     state.update(totals, services, describe_replicas(cluster), time.monotonic())
 

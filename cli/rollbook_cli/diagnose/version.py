@@ -43,7 +43,7 @@ def show_version(context: click.Context, output: str, *, client: bool) -> None:
     async def fetch_version(api: ApiClient) -> None:
         # A sidecar or bridge reports its version in /healthz, where a registry responds with plain text.
         health = await api.send("GET", "/healthz", check_status=False)
-        if health.body.startswith(b"{") and b'"version"' in health.body:
+        if health.body.startswith(b"{"):
             found = api.decode(health, _Versioned)
         else:
             found = (await api.get("/openapi.json", _OpenApi)).info

@@ -75,10 +75,9 @@ async def apply_manifests(
     All records are validated first. If the registry rejects any of them, the command exits with 1 without
     making changes. If the command is interrupted, run it again to apply the remaining changes.
 
-    The command also exits with 1 if another override takes precedence over an override in the manifests, or
-    if an older registry ignores the override's key. In both cases, all changes are still applied. A dry run
-    checks this only if there are no changes to apply. An override that matches no instance causes only a
-    warning.
+    The command also exits with 1 if another override takes precedence over an override in the manifests. In
+    that case, all changes are still applied. A dry run checks this only if there are no changes to apply. An
+    override that matches no instance causes only a warning.
     """
     if not files:
         raise click.UsageError("no manifests specified; pass a file or directory with -f PATH")

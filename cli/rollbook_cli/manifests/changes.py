@@ -138,8 +138,7 @@ async def _find_refusals(api: ApiClient, changes: Sequence[Change]) -> dict[str,
             # Ignore a quota error if this run also updates the namespace. Namespaces are written first,
             # so the quota may be higher by the time this record is written.
             is_raised = error.code == "limit_reached" and getattr(change.new, "namespace", "") in new_quotas
-            # Older registries reject the dry_run parameter, which reveals nothing about the record itself.
-            return "" if is_raised or error.field == "query" else error.message
+            return "" if is_raised else error.message
         return ""
 
     reasons = await map_in_parallel(find_refusal, changes, label="Validating")
@@ -175,15 +174,12 @@ async def _check_quotas(api: ApiClient, changes: Sequence[Change]) -> None:
             raise click.ClickException(
                 f"applying these records would exceed a quota: {error.message}"
             ) from None
-        if error.code == "too_large":
-            click.echo(
-                "Warning: there are too many records to check the quotas in advance; each write is still "
-                "checked",
-                err=True,
-            )
-        # Older registries do not have this endpoint.
-        elif error.code not in {"not_found", "method_not_allowed"}:
+        if error.code != "too_large":
             raise
+        click.echo(
+            "Warning: there are too many records to check the quotas in advance; each write is still checked",
+            err=True,
+        )
 
 
 async def write_changes(api: ApiClient, changes: Sequence[Change], *, later: Sequence[Change] = ()) -> None:

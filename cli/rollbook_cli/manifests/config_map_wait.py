@@ -112,8 +112,7 @@ class _Wait:
         """List the ConfigMap's configurations, including the new keys that exist only in its rollout."""
         headers = {KUBERNETES_NAMESPACE_HEADER: self._kubernetes_namespace}
         rollouts = await api.send_json("GET", "/config-rollouts", RolloutPage, headers=headers, scoped=False)
-        # During an upgrade, only some of the replicas report the default namespace.
-        self._default_namespace = rollouts.default_namespace or self._default_namespace
+        self._default_namespace = rollouts.default_namespace
         new_keys = [each for each in rollouts.configs if not each.md5]
         return await api.list_configs({"source": self._source}) + new_keys
 
@@ -122,8 +121,7 @@ class _Wait:
         given = {name: value.strip() for name, value in self._annotations.items()}
         tags = {tag.strip() for tag in given.get(CONFIG_TAGS, "").split(",")} - {""}
         return (
-            # An older registry does not report the default namespace, so any namespace is accepted.
-            config.namespace == (given.get(NAMESPACE) or self._default_namespace or config.namespace)
+            config.namespace == (given.get(NAMESPACE) or self._default_namespace)
             and config.group == (given.get(GROUP) or DEFAULT_GROUP)
             and config.type == (given.get(CONFIG_TYPE, "").lower() or guess_config_type(config.data_id))
             and set(config.tags) == tags

@@ -15,7 +15,7 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import check_namespace
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook.patterns import WILDCARD
-from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.manifests.prune_inventory import is_inventory
 from rollbook_cli.manifests.registry_requests import (
     can_read_all_configs,
@@ -27,7 +27,6 @@ from rollbook_cli.manifests.schema import (
     KINDS,
     NAMED_KINDS,
     Configuration,
-    GrayRelease,
     InstanceOverride,
     Record,
     Role,
@@ -119,14 +118,9 @@ async def _fetch_exported(
         try:
             found = await fetch_records(api, kind, namespace=namespace)
         except RefusedError as error:
-            if kind is GrayRelease and is_unknown_parameter(error):
-                gap = "gray releases were not exported: this version of the registry cannot list them"
-                if is_explicit:
-                    raise click.ClickException(gap) from None
-                gaps.append(gap)
-            elif is_explicit or kind is not Role:
+            if is_explicit or kind is not Role:
                 raise
-            elif error.code != "conflict":  # A conflict means that logins are disabled, so no roles exist.
+            if error.code != "conflict":  # A conflict means that logins are disabled, so no roles exist.
                 gaps.append(f"roles were not exported: {error.message}")
         else:
             records += [each.record for each in found if not each.source and _is_user_managed(each.record)]
@@ -143,7 +137,7 @@ def _is_user_managed(record: Record) -> bool:
 
 
 def _find_invalid(records: list[Record]) -> Iterator[str]:
-    """Describe the records that no manifest can express, which an older registry may have accepted."""
+    """Describe the stored records that violate the current rules, so that no manifest can express them."""
     for record in records:
         try:
             check_record(record)

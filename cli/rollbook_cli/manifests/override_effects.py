@@ -2,8 +2,7 @@
 
 An override that matches no instance causes only a warning, because a manifest can be applied before its
 instance registers. If the instance exists but does not receive all of the override's values, the check
-reports an error. This happens if another override takes precedence, or if the manifest does not use the pod's
-current key and the registry is too old to apply overrides from other keys.
+reports an error. This happens if another override takes precedence.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ async def check_override_effects(api: ApiClient, records: Iterable[Record]) -> b
             _report(f"Warning: {name} could not be checked, because the registry did not return it; {_RETRY}")
             continue
         others = {o.key: o for port in _get_ports(found) for o in by_port[port] if o.key != found.key}
-        if others or not found.present or found.pod is None:
+        if others or not found.present:
             doubtful.append((found, list(others.values())))
     instances, is_settled = await fetch_instances_by_service(api, [each for each, _ in doubtful])
     for each, competitors in doubtful:
@@ -75,15 +74,7 @@ async def _check_override(
     name = wanted[*service, override.key]
     current = [override.key] if override.key in instances else find_current_keys(override, instances.values())
     key = current[0] if current else override.key
-    # An older registry omits `pod`, and can report an override as present although it ignores the override.
-    is_old_registry = override.pod is None
-    if is_old_registry and key != override.key and await _is_overruled(api, override, key):
-        _report(
-            f"Error: {name} does not take full effect, because it does not use the pod's current key; set "
-            f"spec.instance to {key}"
-        )
-        return False
-    if not override.present or (is_old_registry and not current):
+    if not override.present:
         problem = f"has no effect yet, because no registered instance matches its key; {KEY_ADVICE}"
         _report(f"Warning: {name} {problem}")
     # Instances without a pod UID are independent of each other, even if they have the same port.
@@ -121,7 +112,7 @@ async def _is_overruled(api: ApiClient, override: OverrideListed, key: str) -> b
     except RefusedError as error:
         if error.code != "not_found":
             raise
-        return True  # an older registry ignores the overrides under earlier keys
+        return True  # No override is in effect for this key.
     wanted, actual = override.override, shown.override
     return not (
         wanted.enabled in {None, actual.enabled}

@@ -13,13 +13,12 @@ Three rules keep pruning safe without locks or transactions:
 - A large inventory is split into parts, and an ID never moves from one part to another. Each part can
   therefore be updated on its own.
 
-Earlier versions stored one inventory per name, in ``NAME.json``, without recording the namespace. A set
-adopts only those entries that evidently belong to it, and leaves the rest for the set that does own them.
+A store can also contain inventories named ``NAME.json``, which record no namespace and so belong to no set.
+They are never changed. Like any other inventory, they protect the records that they list from pruning.
 """
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import itertools
 import re
@@ -35,7 +34,6 @@ from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import fetch_formal_text, publish_text
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.manifests.registry_requests import can_read_all_configs
-from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -57,7 +55,6 @@ _MAX_LABEL_LENGTH: Final = 240
 """Leaves room for the part number and the extension within the maximum length of a data ID."""
 
 _BYTES_PER_LINE: Final = len("  ,\n")
-_MAX_SHOWN_IDS: Final = 5
 
 
 class _Part(NamedTuple):
@@ -89,14 +86,11 @@ class PruneSet:
         self._api = api
         self._name = name
         self._wanted = frozenset(wanted)
-        self._namespace, self._group = api.scope["namespace"], api.scope["group"]
-        self._label = f"{name}:{self._namespace}:{self._group}"
+        self._namespace = api.scope["namespace"]
+        self._label = f"{name}:{self._namespace}:{api.scope['group']}"
         if len(self._label) > _MAX_LABEL_LENGTH:
             self._label = f"{name}:{hashlib.sha256(self._label.encode()).hexdigest()}"
         self._parts: dict[str, _Part] = {}
-        self._legacy_id = f"{name}.json"
-        self._legacy = _Part()
-        self._adopted = frozenset[str]()
         self._others: dict[str, _Part] = {}
         self._previous = frozenset[str]()
         self.gone = frozenset[str]()
@@ -105,40 +99,12 @@ class PruneSet:
         for data_id in await self._list_inventories():
             if _get_label(data_id) == self._label:
                 self._parts[data_id] = await self._fetch(data_id)
-            elif data_id == self._legacy_id:
-                self._legacy = await self._fetch(data_id)
-        self._adopted = self._choose_adopted()
-        self._previous = self._stored | self._adopted
+        self._previous = self._stored
         self.gone = self._previous - self._wanted
-        if unknown := sorted(self._legacy.identities - self._previous - self._wanted):
-            shown = ", ".join(unknown[:_MAX_SHOWN_IDS]) + (", ..." if unknown[_MAX_SHOWN_IDS:] else "")
-            click.echo(
-                f"Warning: not pruning {format_count(len(unknown), 'record')} that an earlier version of "
-                f"Rollbook may have applied to another namespace or group: {shown}. The list is in the "
-                f"configuration {DEFAULT_NAMESPACE}/{INVENTORY_GROUP}/{self._legacy_id}.",
-                err=True,
-            )
 
     @property
     def _stored(self) -> frozenset[str]:
         return frozenset[str]().union(*(part.identities for part in self._parts.values()))
-
-    def _choose_adopted(self) -> frozenset[str]:
-        """Return the entries in the legacy inventory that belong to this set.
-
-        The whole inventory is adopted if it is confined to the namespaces and groups that this run uses.
-        Otherwise, it may come from a run with other options, so only entries in this run's own namespace are
-        safe to adopt.
-        """
-        listed, own_place = self._legacy.identities, (self._namespace, self._group)
-        places = {each: place for each in listed if (place := _get_place(each)) is not None}
-        own = frozenset[str]()
-        if own_place in places.values():
-            own = frozenset(each for each, (namespace, _) in places.items() if namespace == self._namespace)
-        used = {own_place, *filter(None, map(_get_place, self._wanted))}
-        used |= {(namespace, "") for namespace, _ in used}
-        is_confined = all(each in own or place in used for each, place in places.items())
-        return listed if is_confined and (places or listed & self._wanted) else own
 
     async def check_can_prune(self, identities: Collection[str]) -> None:
         """Raise an error if the records to prune might belong to another set or environment."""
@@ -173,14 +139,12 @@ class PruneSet:
             if self._others.get(data_id, _Part()).md5 != listed[data_id]:
                 self._others[data_id] = await self._fetch(data_id)
             shared = self._others[data_id].identities & self.gone
-            if data_id == self._legacy_id:
-                shared -= self._adopted
             owners |= dict.fromkeys(shared, _get_label(data_id))
         return owners
 
     async def add_wanted(self) -> frozenset[str]:
         """Add the records in the manifests to the inventory, and return those that are new to this set."""
-        missing = sorted((self._wanted | self._adopted) - self._stored, reverse=True)
+        missing = sorted(self._wanted - self._stored, reverse=True)
         numbers = itertools.count(1)
         while missing:
             data_id = f"{self._label}:{next(numbers)}.json"
@@ -190,10 +154,6 @@ class PruneSet:
                 size += _measure(missing[-1])
                 identities.add(missing.pop())
             await self._update_part(data_id, frozenset(identities))
-        if self._adopted:
-            # After a conflict, the entries stay in the old inventory, and the next run adopts them again.
-            with contextlib.suppress(_ConflictError):
-                await self._store(self._legacy_id, self._legacy, self._legacy.identities - self._adopted)
         return self._wanted - self._previous
 
     async def remove_gone(self) -> None:
@@ -240,14 +200,10 @@ class PruneSet:
         return _Part(identities, compute_md5(text))
 
     def _make_conflict_error(self) -> click.ClickException:
-        return _ConflictError(
+        return click.ClickException(
             f"another `rollbook apply --prune {self._name}` is running or has just finished; wait for it, "
             "then run this command again"
         )
-
-
-class _ConflictError(click.ClickException):
-    """Another run has changed an inventory since this run read it."""
 
 
 def _measure(identity: str) -> int:

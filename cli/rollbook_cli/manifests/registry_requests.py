@@ -72,7 +72,7 @@ class StoredRecord(NamedTuple):
     Attributes:
         source: the custom resource or ConfigMap that manages the record, if any.
         instance_id: the human-readable ID of an instance. Manifests cannot set it, so updates preserve it.
-        etag: the record's ETag. It is empty for older registries, and for configurations, which use ``md5``.
+        etag: the record's ETag. It is empty for configurations, which use ``md5``.
     """
 
     record: Record
@@ -118,10 +118,7 @@ async def map_in_parallel(
 
 async def can_read_all_services(api: ApiClient, namespace: str) -> bool:
     """Return whether lists of service records are complete for this client. ``*`` means all namespaces."""
-    try:
-        found = await api.get("/permissions", Permissions)
-    except RefusedError:
-        return True  # this registry predates roles
+    found = await api.get("/permissions", Permissions)
     return not found.services_enforced or any(
         grant.access != "write-only"
         and matches_wildcards(grant.namespace, namespace)
@@ -249,11 +246,6 @@ async def _fetch_namespaces(api: ApiClient) -> AsyncIterator[StoredRecord]:
                 Namespace(name=each.namespace, **select_fields(each.record, *_NAMESPACE_FIELDS)),
                 etag=each.etag,
             )
-
-
-def _drop_unset(fields: dict[str, Any], name: str) -> dict[str, Any]:
-    """Omit a field that is not in use, because older registries reject it."""
-    return {key: value for key, value in fields.items() if value or key != name}
 
 
 async def _fetch_roles(api: ApiClient) -> AsyncIterator[StoredRecord]:
@@ -392,11 +384,10 @@ async def write_record(api: ApiClient, record: Record, present: StoredRecord | N
             )
         case Role():
             fields = msgspec.structs.asdict(record) | {
-                "grants": [_drop_unset(msgspec.structs.asdict(grant), "services") for grant in record.grants],
+                "grants": [msgspec.structs.asdict(grant) for grant in record.grants],
                 "service_grants": [msgspec.structs.asdict(grant) for grant in record.service_grants],
             }
             del fields["name"]
-            fields = _drop_unset(fields, "service_grants")
             # A built-in role always exists, but it is listed only once it has been assigned.
             is_unlisted = present is None and record.name in BUILT_IN_ROLES
             await api.write("PUT", role_url_path(record.name), fields, {}, {} if is_unlisted else unchanged)

@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from rollbook.model import ServiceList
-from rollbook.net.http_client import service_url_path
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.services.fetching import fetch_memberships
 from rollbook_common.program.tables import make_visible
@@ -75,22 +73,14 @@ async def change_all_services(
 
 async def _look_up_after_sync(api: ApiClient, name: str) -> Memberships:
     found, deadline = await _look_up(api, name), time.monotonic() + SYNC_TIMEOUT
-    if not await _is_syncing(api, found):
+    if found.settled:
         return found
     click.echo("Waiting for the registry's initial sync. To act now, name a single service.", err=True)
-    while await _is_syncing(api, await _look_up(api, name)):
+    while not (await _look_up(api, name)).settled:
         if time.monotonic() >= deadline:
             raise click.ClickException("nothing was changed, because the initial sync is still in progress")
         await asyncio.sleep(0.5)
     return await _look_up(api, name)
-
-
-async def _is_syncing(api: ApiClient, found: Memberships) -> bool:
-    if found.settled is None and found.instances:  # an older registry reports this only in instance lists
-        namespace, group, service = found.instances[0].service_key
-        listed = await api.for_scope(namespace, group).fetch_json(service_url_path(service), ServiceList)
-        return not listed.settled
-    return found.settled is False
 
 
 async def _look_up(api: ApiClient, name: str) -> Memberships:
@@ -99,7 +89,6 @@ async def _look_up(api: ApiClient, name: str) -> Memberships:
     except RefusedError as error:
         if error.code == "not_found":
             raise click.ClickException(
-                "this server does not support --all-services; point --at to a registry rather than a "
-                "sidecar, or upgrade the registry"
+                "this server does not support --all-services; point --at to a registry rather than a sidecar"
             ) from None
         raise

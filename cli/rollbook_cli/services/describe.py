@@ -113,7 +113,7 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
             for o in await fetch_overrides(api)
             if get_service_key(o) == key and (o.present or o.key not in keys)
         }
-    with contextlib.suppress(RefusedError):  # Sidecars and older registries do not have this route.
+    with contextlib.suppress(RefusedError):  # Sidecars do not have this route.
         suspects = await api.fetch_json(f"{path}/suspects", Suspects)
         if outage or suspects.failure or listed.instances or suspects.latest_changes:
             more["suspects"] = suspects
@@ -126,11 +126,7 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
 
 async def _format_leads(api: ApiClient, found: dict[str, Any]) -> str:
     suspects = found.get("suspects", Suspects())
-    if suspects.failure:
-        return await format_suspects(api, suspects, suspects.failure.since)
-    # An older registry returns suspects but no `failure`, so use the start of the outage. A service that was
-    # scaled to zero has no suspects.
-    return await format_suspects(api, suspects, found["outage"].since) if suspects.suspects else ""
+    return await format_suspects(api, suspects, suspects.failure.since) if suspects.failure else ""
 
 
 def _format_failing_pods(failure: Failure) -> str:
@@ -214,8 +210,8 @@ async def dismiss_outage(api: ApiClient, service: str) -> None:
     Requires an administrator, or write access to the service if service permissions are enforced.
     """
     namespace = api.scope["namespace"]
-    # Avoid fetch_outages, which tolerates errors. If the server is a sidecar or an older registry, the
-    # command must say so instead of claiming that the service is not down.
+    # Avoid fetch_outages, which tolerates errors. If the server is a sidecar, the command must say so instead
+    # of claiming that the service is not down.
     report = await api.get("/outages", OutageReport, {"namespace": namespace})
     if (namespace, api.scope["group"], service) not in map(get_service_key, report.outages):
         raise click.ClickException(await add_hints(api, service, f"service {service} is not down."))

@@ -124,7 +124,7 @@ async def _list_recent_events(api: ApiClient, limit: int, output: str, *, all_na
         if error.code != "not_found":
             raise
         raise click.ClickException(
-            f"{api.url} is a sidecar or an older registry, which cannot list the events of all services; "
+            f"{api.url} is a sidecar, which cannot list the events of all services; "
             "run `rollbook events SERVICE` against a registry"
         ) from None
     columns = ["namespace"] if all_namespaces or output == WIDE else []

@@ -71,11 +71,11 @@ async def fetch_private_instances(api: ApiClient, name: str) -> PrivateInstanceR
     try:
         return await api.fetch_json(f"{service_url_path(name)}/private-instances", PrivateInstanceReport)
     except RefusedError:
-        return PrivateInstanceReport()  # sidecars and older registries do not have the route
+        return PrivateInstanceReport()  # sidecars do not have the route
 
 
 async def fetch_outages(api: ApiClient, namespace: str = "") -> Outages:
-    """Fetch the outages in one namespace or in all. Older registries do not track outages."""
+    """Fetch the outages in one namespace or in all."""
 
     async def fetch(server: ApiClient) -> Outages:
         report = await server.get("/outages", OutageReport, {"namespace": namespace} if namespace else {})
@@ -86,6 +86,7 @@ async def fetch_outages(api: ApiClient, namespace: str = "") -> Outages:
     try:
         return await fetch(api)
     except click.ClickException as error:
+        # A missing route means that the server is a sidecar that no response has identified yet.
         if not isinstance(error, RefusedError) or error.code not in {"not_found", "method_not_allowed"}:
             click.echo(f"Warning: cannot check which services are down: {error.message}", err=True)
         return {}
@@ -155,7 +156,7 @@ async def fetch_lists(
     if len(services) > MAX_SINGLE_REQUESTS:
         wanted = {(each.namespace, each.group, each.service) for each in services}
         found: list[ServiceList] = []
-        # Sidecars and older registries lack this endpoint, so they need one request per service.
+        # Sidecars lack this endpoint, so they need one request per service.
         with contextlib.suppress(RefusedError):
             for namespace in sorted({each.namespace for each in services}):
                 in_namespace = query | {"namespace": namespace}

@@ -159,7 +159,7 @@ async def list_instances(
         )
     is_named = bool(names) and not all_namespaces and not any(WILDCARD in name for name in names)
     if is_named and not watch:
-        await print_instances(api, names, output, query)
+        await _print_instances(api, names, output, query)
         return
     if names or query or noun == resource_type_argument.INSTANCES:
         fetch = partial(_list_instances, api, names, query, output, all_namespaces=all_namespaces)
@@ -195,7 +195,7 @@ async def _list_services(
     services.sort(key=SERVICE_ORDERS[sort])
     if sort == "unhealthy":
         services.sort(key=lambda service: get_service_key(service) not in outages)
-    listing = tabulate_services(
+    listing = _tabulate_services(
         services, outages, output, all_namespaces=all_namespaces, shows_state=shows_state
     )
     return await _name_namespaces(api, listing, all_namespaces=all_namespaces)
@@ -216,13 +216,13 @@ async def _name_namespaces(api: ApiClient, listing: Listing, *, all_namespaces: 
     return listing
 
 
-def tabulate_services(
+def _tabulate_services(
     services: Sequence[ServiceCount],
     outages: Outages,
     output: str,
     *,
-    all_namespaces: bool = False,
-    shows_state: bool = False,
+    all_namespaces: bool,
+    shows_state: bool,
 ) -> Listing:
     rows: dict[object, dict[str, str]] = {}
     places = _make_place_cells(services, output, shows_namespace=all_namespaces)
@@ -316,7 +316,7 @@ def _may_have_instances(service: ServiceCount, healthy: str | None) -> bool:
     return service.healthy > 0 if healthy == "true" else service.healthy < service.instances
 
 
-async def print_instances(
+async def _print_instances(
     api: ApiClient, services: Sequence[str], output: str, query: dict[str, str]
 ) -> None:
     lists = [await api.fetch_json(service_url_path(name), ServiceList, query=query) for name in services]

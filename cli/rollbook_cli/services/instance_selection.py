@@ -93,7 +93,7 @@ async def find_pod_keys(api: ApiClient, service: str, name: str) -> set[str]:
     try:
         found = await api.fetch_json(f"{service_url_path(service)}/pods", InstancePods)
     except RefusedError:
-        return set()  # sidecars and older registries do not have the route
+        return set()  # sidecars do not have the route
     return {key for key, pod in found.pods.items() if pod == name}
 
 

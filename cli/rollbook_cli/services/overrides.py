@@ -176,12 +176,6 @@ async def get_overrides(api: ApiClient, service: str | None, *, absent: bool, ou
     three possible causes: the instance has not registered yet, the key in the override is mistyped, or the
     override was not written for the pod that now has the address.
     """
-    await print_overrides(api, service, output, absent=absent)
-    if service is not None:
-        await print_hints(api, service)
-
-
-async def print_overrides(api: ApiClient, service: str | None, output: str, *, absent: bool) -> None:
     found = await fetch_overrides(api, {"present": "false"} if absent else {})
     if service is not None:
         scope = (api.scope["namespace"], api.scope["group"], service)
@@ -204,6 +198,8 @@ async def print_overrides(api: ApiClient, service: str | None, output: str, *, a
         lambda: format_table(table) if found else "No overrides found",
         names=lambda: [f"{each.service} {each.key}" for each in found],
     )
+    if service is not None:
+        await print_hints(api, service)
 
 
 @api_command("set", writes=True)

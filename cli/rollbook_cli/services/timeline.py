@@ -70,9 +70,7 @@ async def show_timeline(
     except RefusedError as error:
         if error.code != "not_found":
             raise
-        raise click.ClickException(
-            f"{api.url} is a sidecar or an older registry; try `rollbook events`"
-        ) from None
+        raise click.ClickException(f"{api.url} is a sidecar; try `rollbook events`") from None
     rows = [("NAMESPACE", "TIME (UTC)", "KIND", "NAME", "CHANGE", "BY", "NOTE")]
     for row in timeline.rows:
         if output == WIDE or len(row.entries) == 1:

@@ -21,7 +21,6 @@ from rollbook.model.balancing_settings import DEFAULT_BALANCING
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, parse_instance_key
 from rollbook.model.traffic_split import REMAINDER, divide_traffic
 from rollbook.net.http_client import service_url_path
-from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.fetching import (
     fetch_memberships,
@@ -55,14 +54,12 @@ if TYPE_CHECKING:
 CHECK_TIMEOUT: Final = 5
 """Time limit for each check in seconds, so that a check cannot hold up an urgent change for long."""
 
-_TOO_OLD: Final = "the registry is too old to report this"
-
 _SUPPORT_TEXTS: Final = {
     NO_SUPPORT: "ignores splits. If it is a bridge, the clients of its Nacos server also ignore them.",
     ZERO_ONLY: "is the operator. Kubernetes Services skip subsets at 0% but ignore other percentages.",
-    UNKNOWN_SUPPORT: "has not announced support for splits, so it may be too old to follow them.",
+    UNKNOWN_SUPPORT: "has not announced support for splits, so it may not follow them.",
     IGNORES_WEIGHTS: "is a Spring application, which ignores weights by default. Annotate its pod with "
-    "`rollbook.io/nacos-client: spring`, or recreate the pod if it has an older sidecar.",
+    "`rollbook.io/nacos-client: spring`.",
     MAY_IGNORE_WEIGHTS: "uses the Go SDK, and may ignore weights, as the resolvers of go-zero and Kratos do.",
 }
 
@@ -90,7 +87,7 @@ async def warn_of_split_callers(
         if unlisted := found.total - len(found.callers):
             click.echo(f"  and {unlisted:,} more", err=True)
         for ordinal in found.missing_replicas:
-            _warn(f"the callers of replica {ordinal} were not checked, because it is unreachable or too old.")
+            _warn(f"the callers of replica {ordinal} were not checked, because it is unreachable.")
         if not found.settled:
             _warn("the registry has just started, so callers that have not reconnected were not checked.")
 
@@ -167,9 +164,6 @@ async def warn_of_temporary_records(api: ApiClient, subject: str) -> None:
     """Warn if the registry cannot keep a record. ``subject`` names it, as in ``the traffic split``."""
     async with _optional_check(f"whether {subject} will survive a restart"):
         view = await api.fetch_json("/cluster", ClusterView, scoped=False)
-        # Older registries omit the field, but several replicas always store their records in etcd.
-        if view.temporary_records is None and view.replicas == 1 and view.etcd_space is None:
-            raise click.ClickException(_TOO_OLD)
         if view.temporary_records:
             _warn(
                 f"the registry has no persistent volume, so {subject} will be lost when its pod is replaced, "
@@ -207,11 +201,10 @@ async def warn_if_still_without_traffic(api: ApiClient, service: str, keys: Coll
 async def warn_of_remaining_overrides(
     api: ApiClient, service: str, keys: Collection[str], *, only_offline: bool = True
 ) -> None:
-    """Warn about overrides that remain under the earlier keys of a pod's port.
+    """Warn about overrides that remain under the other keys of a pod's port.
 
-    Such an override survives a request for the current key if the override lacks the pod's UID, or if the
-    registry is too old to track key changes. Deleting an override with --exact also leaves the port's other
-    overrides in place.
+    Such an override survives a request for the current key if the override lacks the pod's UID. Deleting an
+    override with --exact also leaves the port's other overrides in place.
     """
     scope = (api.scope["namespace"], api.scope["group"], service)
     async with _optional_check("whether the instance has other overrides"):
@@ -224,9 +217,7 @@ async def warn_of_remaining_overrides(
                 continue
             if (each.override.enabled is False or not only_offline) and find_current_keys(each, selected):
                 effect = (
-                    "applies to the pod"
-                    if each.pod
-                    else "can apply to the pod after a registry upgrade or an annotation change"
+                    "applies to the pod" if each.pod else "can apply to the pod if its annotations change"
                 )
                 _warn(
                     f"override {each.key} ({format_override(each.override)}) remains and {effect}. To delete "
@@ -277,8 +268,7 @@ async def _optional_check(question: str) -> AsyncIterator[None]:
     except TimeoutError:
         _warn(f"cannot check {question}: no response within {CHECK_TIMEOUT}s")
     except click.ClickException as error:
-        lacks_route = isinstance(error, RefusedError) and error.code in {"not_found", "method_not_allowed"}
-        _warn(f"cannot check {question}: {_TOO_OLD if lacks_route else error.message}")
+        _warn(f"cannot check {question}: {error.message}")
 
 
 def _warn(text: str) -> None:

@@ -18,10 +18,10 @@ class MemberView(msgspec.Struct, kw_only=True):
         linked: Whether pings arrive in both directions.
         behind: The number of this replica's writes that the peer was missing at its last ping.
         unsent: The number of bytes queued for the peer.
-        store_failure: Why the peer cannot use etcd. Empty if it can, or if it does not report this.
+        store_failure: Why the peer cannot use etcd. Empty if it can.
         is_outdated: Whether the peer rejects clients because of a problem with its store.
         why: The reason code for that problem, such as ``wrong_store``, or ``leaving`` while the peer is
-            handing over its clients. Older replicas leave it empty.
+            handing over its clients.
     """
 
     ordinal: int
@@ -75,11 +75,9 @@ class ClusterView(msgspec.Struct, kw_only=True):
         etcd_space: How close etcd is to its space quota. Null if the registry does not use etcd, or if no
             member reports its status.
         temporary_records: Whether the durable records are on an ``emptyDir`` volume, so that they are lost
-            when the registry's pod is replaced. Older registries omit this field.
-        encryption: The encryption of the durable records. Null if this replica has no keys file. Older
-            registries omit this field.
-        certificates: The PEM certificate chain that this replica serves. Empty if TLS is disabled. Older
-            registries omit this field.
+            when the registry's pod is replaced.
+        encryption: The encryption of the durable records. Null if this replica has no keys file.
+        certificates: The PEM certificate chain that this replica serves. Empty if TLS is disabled.
     """
 
     ordinal: int
@@ -96,6 +94,6 @@ class ClusterView(msgspec.Struct, kw_only=True):
     store_failure: str = ""
     store_copy_failure: str = ""
     etcd_space: EtcdSpace | None = None
-    temporary_records: bool | None = None
+    temporary_records: bool = False
     encryption: EncryptionStatus | None = None
     certificates: list[str] = []

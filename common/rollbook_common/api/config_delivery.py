@@ -52,7 +52,7 @@ class ConfigMismatches(msgspec.Struct, frozen=True, kw_only=True):
     """Up to 100 mismatches.
 
     `missing` lists watched configurations that do not exist, including those whose data ID is in use
-    elsewhere. The `silent_replicas` did not respond, are too old, or have too many such watches to check.
+    elsewhere. The `silent_replicas` did not respond or have too many such watches to check.
     """
 
     mismatches: list[ConfigMismatch] = []
@@ -62,8 +62,8 @@ class ConfigMismatches(msgspec.Struct, frozen=True, kw_only=True):
     def describe_gap(self) -> str:
         replicas = " and ".join(f"replica {ordinal}" for ordinal in self.silent_replicas)
         return (
-            f"could not be checked on {replicas}; the cause is a timeout, an older version, or too many "
-            "watched configurations that do not exist"
+            f"could not be checked on {replicas}; the cause is a timeout or too many watched configurations "
+            "that do not exist"
         )
 
 

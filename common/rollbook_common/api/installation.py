@@ -61,14 +61,11 @@ class SidecarCounts(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=Tru
 
     Attributes:
         versions: The number of sidecars that run each of the 20 most common versions.
-        unknown_version: The number of other sidecars, such as older ones that report no version.
-        unidentified: The number of clients that do not report whether they are sidecars. The oldest sidecars
-            cannot be distinguished from SDK clients of the same version.
+        unknown_version: The number of other sidecars, including any that report no valid version.
     """
 
     versions: dict[str, int] = {}
     unknown_version: int = 0
-    unidentified: int = 0
 
 
 class InstallationReport(msgspec.Struct, kw_only=True):
@@ -80,8 +77,7 @@ class InstallationReport(msgspec.Struct, kw_only=True):
             or does not match its MD5 hash.
         damaged_configs: The names of up to ten of those configurations.
         unfinished_imports: The Unix start time of each import that is in progress or was interrupted.
-        backups: The state of the scheduled backups, or null if there is no schedule. Older registries omit
-            this field.
+        backups: The state of the scheduled backups, or null if there is no schedule.
         config_bytes: The size of the configurations and their history. Deleted configurations do not count,
             because they are purged when space runs out.
         max_config_bytes: The limit for that size, or 0 if configurations are disabled.
@@ -97,7 +93,7 @@ class InstallationReport(msgspec.Struct, kw_only=True):
     damaged_count: int = 0
     damaged_configs: list[str] = []
     unfinished_imports: list[float] = []
-    backups: BackupStatus | msgspec.UnsetType | None = msgspec.UNSET
+    backups: BackupStatus | None = None
     config_bytes: int = 0
     max_config_bytes: int = 0
     notification_failures: dict[int, str | None] = {}

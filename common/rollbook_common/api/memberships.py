@@ -40,7 +40,7 @@ class Memberships(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     instances: list[Membership] = []
     incomplete: bool = False
-    settled: bool | None = None  # older registries omit it
+    settled: bool = False
 
     def select_to_change(self, *, offline: bool) -> list[Membership]:
         """Return the instances to take offline, or the instances to bring back.

@@ -145,7 +145,7 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
             empty, and that have a Go subscriber that filters lists itself. One instance represents each.
         connected_pods: The UIDs of the pods that have connected. Only replicas exchange this field.
         connected_since: The Unix time since which all connections have been recorded, if that is known.
-        missing_replicas: The replicas that did not respond or are too old to report their clients.
+        missing_replicas: The replicas that did not respond.
     """
 
     foreign_addresses: list[ForeignAddress] = []

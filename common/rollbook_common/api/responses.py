@@ -1,8 +1,8 @@
 """Response bodies of the HTTP API, shared by the registry and its clients.
 
 The registry encodes these types and generates ``/openapi.json`` from them, so their names and docstrings are
-public. Clients decode them from both older and newer registries. A new field therefore needs a default, and
-no type may forbid unknown fields.
+public. During a rolling upgrade, a client can run a different version than the registry. A new field
+therefore needs a default, and no type may forbid unknown fields.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class PersistentInstanceListed(PersistentInstance, frozen=True, gc=False, kw_onl
     are known. Send `etag` in `If-Match` to make a write conditional.
     """
 
-    etag: str = ""
+    etag: str
 
 
 class PersistentInstances(msgspec.Struct, kw_only=True):
@@ -50,8 +50,7 @@ class PersistentInstances(msgspec.Struct, kw_only=True):
 class OverrideListed(msgspec.Struct, kw_only=True):
     """An override in a listing. `present` indicates whether it applies to a registered instance.
 
-    `pod` is the UID of the pod that the override is tied to, or empty if it applies only by address. Older
-    registries omit this field.
+    `pod` is the UID of the pod that the override is tied to, or empty if it applies only by address.
 
     Send `etag` in `If-Match` to make a write conditional. It covers only this record, whereas the `ETag`
     header of a pod's override also covers the overrides under the port's other keys.
@@ -63,8 +62,8 @@ class OverrideListed(msgspec.Struct, kw_only=True):
     key: str
     present: bool
     override: Override
-    etag: str = ""
-    pod: str | None = None
+    etag: str
+    pod: str
 
 
 class Overrides(msgspec.Struct, kw_only=True):
@@ -238,8 +237,8 @@ class DriftReport(msgspec.Struct, kw_only=True):
     """The pods whose state in the registry disagrees with Kubernetes.
 
     If `operator_connected` is false, the registry has no current view of Kubernetes, so an empty list does
-    not mean that the two agree. Older registries omit the field.
+    not mean that the two agree.
     """
 
     disagreements: list[DriftingPod]
-    operator_connected: bool | None = None
+    operator_connected: bool

@@ -19,7 +19,7 @@ class RolloutPage(ConfigPage, kw_only=True):
     """The configurations that have a staged rollout.
 
     If the request names a Kubernetes namespace in `Rollbook-Kubernetes-Namespace`, `default_namespace` is the
-    Rollbook namespace to which its ConfigMaps are published by default. Older registries omit this field.
+    Rollbook namespace to which its ConfigMaps are published by default.
     """
 
     default_namespace: str = ""

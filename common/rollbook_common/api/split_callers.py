@@ -76,7 +76,7 @@ class SplitCallers(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         callers: Up to 50 of these subscribers for each replica.
         total: The number of these subscribers, including any that are not listed.
-        missing_replicas: The replicas that did not respond or are too old to report their subscribers.
+        missing_replicas: The replicas that did not respond.
         settled: Whether the registry has completed its initial sync. Until then, clients may still reconnect.
     """
 

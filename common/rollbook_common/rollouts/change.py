@@ -5,7 +5,6 @@ from __future__ import annotations
 import enum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 
 if TYPE_CHECKING:
@@ -34,7 +33,6 @@ class StagedChange(NamedTuple):
     previous: bytes
     precedent: Precedent
     syntax_error: str
-    type: str = ""
 
     def __repr__(self) -> str:
         return "StagedChange()"  # the content may contain passwords
@@ -42,22 +40,6 @@ class StagedChange(NamedTuple):
     @property
     def md5(self) -> str:
         return compute_md5(self.content)
-
-    def breaks_sdk(self) -> bool:
-        """Return whether the change breaks parsing in the SDK, which is stricter than the syntax check."""
-        return not _can_sdk_parse(self.content, self.type) and (
-            not self.previous or _can_sdk_parse(self.previous, self.type)
-        )
-
-
-def _can_sdk_parse(content: bytes, type_: str) -> bool:
-    from rollbook.parsers.values import parse_config_value  # noqa: PLC0415  # most programs parse nothing
-
-    try:
-        parse_config_value(content.decode(), type_)
-    except Problem:
-        return False
-    return True
 
 
 def find_precedent(md5: str, history: Sequence[PastVersion]) -> Precedent:

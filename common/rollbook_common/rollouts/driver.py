@@ -7,7 +7,6 @@ selection of clients, but each has its own judge, because a client can watch any
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import enum
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -154,7 +153,6 @@ class RolloutDriver:
             await self._poll(self._choose_delay())
         if await self._poll_while(Progress.WAITING, Progress.WATCHING) is not Progress.PASSED:
             await self._run_step(percents[-1])
-        await self._check_older_sdks()
         has_new_pod = any(c.is_new and is_working(c) for found in self._lists for c in list_candidates(found))
         warnings = [NO_NEW_POD] if options.new_pods and not has_new_pod else []
         return "; ".join([*self._summarize().describe(), *warnings])
@@ -174,15 +172,6 @@ class RolloutDriver:
             )
         self._fail_unless_forced(reason, "correct the syntax")
         self._is_invalid = True
-
-    async def _check_older_sdks(self) -> None:
-        """Parse the content on behalf of SDK clients that are too old to report a failure."""
-        for change, found in zip(self.changes, self._lists, strict=True):
-            older = [client for client in list_candidates(found) if client.hides_parse_errors]
-            if older and not self._is_invalid and await asyncio.to_thread(change.breaks_sdk):
-                self._note_invalid_content(
-                    f"the SDK at {older[0].ip} cannot parse the content as {change.type}"
-                )
 
     def _fail_unless_forced(self, reason: str, remedy: str) -> None:
         if not self.options.force:
@@ -258,7 +247,6 @@ class RolloutDriver:
 
     async def _run_step(self, percent: float) -> None:
         while True:
-            await self._check_older_sdks()
             await self._begin_step(percent)
             progress = await self._poll_while(Progress.WAITING)
             if progress is Progress.WATCHING:
@@ -269,7 +257,6 @@ class RolloutDriver:
                 break
             self.report(Report.ROLLOUT, "The selected pods have terminated, so this step starts again")
             await self._wait_for_clients()
-        await self._check_older_sdks()  # An older SDK may have connected during the step.
         findings = self._summarize()
         self.steps[-1] |= {"passed": True, "seen": dataclasses.asdict(findings)}
         for line in findings.describe():
@@ -333,8 +320,6 @@ class RolloutDriver:
         self._lists, self._now = await self.release.poll_clients(delay)
         states = set()
         for judge, found in zip(self._judges, self._lists, strict=True):
-            if found.disconnects is None:
-                raise NothingToVerifyError("the registry is too old to report health; upgrade all replicas")
             if found.total > len(found.clients):
                 limit = f"at most {MAX_GRAY_IPS:,} clients, not {found.total:,}"
                 raise NothingToVerifyError(f"a rollout can watch {limit}")

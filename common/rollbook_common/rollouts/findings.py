@@ -66,8 +66,8 @@ class Findings:
 def summarize(judges: Iterable[RolloutJudge], *, may_be_ignored: bool = False) -> Findings:
     """Describe the watched clients. A client that watches several configurations is counted once.
 
-    ``may_be_ignored`` means that the content is invalid. Nacos clients and older SDKs then keep their
-    previous values without reporting an error, so their health is not evidence that the content works.
+    ``may_be_ignored`` means that the content is invalid. Nacos clients then keep their previous values
+    without reporting an error, so their health is not evidence that the content works.
     """
     findings = Findings(dict.fromkeys(EVIDENCE_KINDS, 0), may_be_unread=0, unverified=0, disconnects=0)
     for watched in {target: each for judge in judges for target, each in judge.watched.items()}.values():

@@ -424,7 +424,7 @@ class ConfigPublisher:
         from rollbook_common.configs.syntax import describe_breakage  # noqa: PLC0415  # slow to import
 
         error = await asyncio.to_thread(describe_breakage, key.data_id, desired.published.type, *contents)
-        return StagedChange(*contents, precedent, error, desired.published.type)
+        return StagedChange(*contents, precedent, error)
 
     async def _look_up_owner(self, key: ConfigKey) -> None:
         if not self._owners.find_owner(key) and (source := await self._registry_client.read_last_source(key)):

@@ -90,10 +90,7 @@ class RegistryConnection:
         self._deliver_events = deliver_events
         self._notify_event = notify_event
         self._handshake_headers = {FOLLOWS_SPLITS_HEADER: "true" if follows_splits else "false"}
-        self.client_fields: dict[str, str | Callable[[], str]] = {
-            "process": secrets.token_hex(16),
-            "parse_errors": "true",
-        }
+        self.client_fields: dict[str, str | Callable[[], str]] = {"process": secrets.token_hex(16)}
         self._has_frames = asyncio.Event()
         self._fast_reconnect = asyncio.Event()
         self._is_running = False

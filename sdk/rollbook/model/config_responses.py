@@ -187,10 +187,9 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     whether the application works. `may_be_unread` is true if a sidecar receives the content without
     reloading the application. `is_new` is true if the client's pod started with the content of the gray
     release. `check_time` is the number of seconds that a sidecar needs to detect a failure, and `silent_for`
-    is the number of seconds since a session's last message. `hides_parse_errors` is true for an SDK that may
-    be too old to report content that it cannot parse. `services` names the services to which the client
+    is the number of seconds since a session's last message. `services` names the services to which the client
     seems to belong, if you can read them. `is_private` is true if the client's machine has only private
-    instances. Older registries omit the fields from `health` on.
+    instances.
     """
 
     name: str
@@ -214,7 +213,6 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     check_time: float = 0.0
     silent_for: float = 0.0
     services: list[str] = []
-    hides_parse_errors: bool = False
     is_private: bool = False
 
 
@@ -253,7 +251,7 @@ class ConfigClients(msgspec.Struct, kw_only=True):
     versions: list[VersionClients]
     silent_replicas: list[int]
     clients: list[ListeningClient]
-    delivered: int | None = None
+    delivered: int
     terminated_ago: dict[str, float] | None = None
     disconnects: dict[str, list[float]] | None = None
     recorded_since: float = 0.0

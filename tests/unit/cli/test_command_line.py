@@ -73,7 +73,6 @@ async def test_global_options_may_follow_the_command(registry):
             await rollbook(*at, "--namespace", "other", "get", "-n", "shop", "orders", "--group", "g")
             == before
         )
-        assert await rollbook("show", "orders", *at, *rest) == before
     status, _, errors = await rollbook("get", "--registry-ca", "/no/such.pem", "--at", registry.url)
     assert (status, "--registry-ca" in errors) == (2, True)
 
@@ -245,12 +244,6 @@ async def test_get_lists_all_groups_and_optionally_all_namespaces(populated_url)
     assert [
         line[0] for line in cells((await rollbook("get", "--group", "shop", "--at", populated_url))[1])[1:]
     ] == ["stock"]
-    # For compatibility with 0.1.0, `rollbook services` lists only the default group.
-    assert [line[0] for line in cells((await rollbook("services", "--at", populated_url))[1])] == [
-        "SERVICE",
-        "orders",
-        "orders-db",
-    ]
     output = (await rollbook("get", "-A", "--at", populated_url))[1]
     assert [line[:3] for line in cells(output)[1:]] == [
         ["public", "DEFAULT_GROUP", "orders"],

@@ -322,7 +322,7 @@ async def test_registration_and_lookup_over_tls(start, get, free_port, tmp_path)
     await get(lookup_port, "/services/orders", lambda r, body: r.status == 200 and body["instances"])
     url = f"https://127.0.0.1:{http_port}"
     for env, expected in ((environment, b"orders"), ({}, b"certificate cannot be verified")):
-        command = await start("rollbook", "--at", url, "services", env=env, stdout=asyncio.subprocess.PIPE)
+        command = await start("rollbook", "--at", url, "get", env=env, stdout=asyncio.subprocess.PIPE)
         output = b"".join(await command.communicate())
         assert expected in output
         assert command.returncode == (0 if env else 1)

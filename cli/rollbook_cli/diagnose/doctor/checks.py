@@ -34,14 +34,14 @@ class _OpenApi(msgspec.Struct):
 
 
 class _SidecarHealth(msgspec.Struct):
-    """A sidecar's response to ``GET /healthz``. Older sidecars omit the fields that have defaults."""
+    """A sidecar's response to ``GET /healthz``."""
 
     connected: bool
     registry: str
     age: int
     registration: str
-    version: str = ""
-    connection_error: str = ""
+    version: str
+    connection_error: str
 
 
 class _BridgeHealth(msgspec.Struct):
@@ -62,7 +62,7 @@ async def check_server(
         return
     with contextlib.suppress(msgspec.DecodeError):
         health = msgspec.json.decode(answer.body, type=_SidecarHealth)
-        versions[f"the sidecar {server.url}"] = health.version or "an older version"
+        versions[f"the sidecar {server.url}"] = health.version
         yield _describe_sidecar(server.url, health)
         return
     with contextlib.suppress(msgspec.DecodeError):
@@ -105,12 +105,12 @@ def _explain_failure(server: Server, error: Exception) -> Finding:
 
 
 def _describe_sidecar(url: str, health: _SidecarHealth) -> Finding:
-    version = f" {health.version}" if health.version else ""
     if health.connected:
         return Finding(
             "ok",
             url,
-            f"sidecar{version} is connected to {health.registry}; registration: {health.registration}",
+            f"sidecar {health.version} is connected to {health.registry}; "
+            f"registration: {health.registration}",
         )
     advice = (
         "To check the registry from this machine, run: "

@@ -74,9 +74,7 @@ async def check_trust(kube: KubeApi, operator: Mapping[str, Any]) -> list[Cluste
     env = _read_environment(containers[0])
     arguments = dict(argument.partition("=")[::2] for argument in containers[0].get("args", ()))
     if "ROLLBOOK_CA_SECRET" not in env:
-        detail = "could not be checked: this version of the chart does not update the CAs of running pods"
-        advice = "Upgrade the chart. Until then, recreate all pods with a sidecar whenever the CA changes."
-        return [("unchecked", SUBJECT, detail, advice)] if "--registry-ca" in arguments else []
+        return []
     namespace, name = operator["metadata"]["namespace"], env["ROLLBOOK_CA_CONFIG_MAP"]
     try:
         secret = await kube.get(f"/api/v1/namespaces/{namespace}/secrets/{env['ROLLBOOK_CA_SECRET']}")
@@ -126,16 +124,12 @@ async def _check_replica(
     path = f"/api/v1/namespaces/{namespace}/pods/https:{name}:{number}/proxy/cluster"
     unchecked = f"the certificate that {name} serves could not be checked"
     try:
-        chain = (await kube.request("GET", path, timeout=5)).get("certificates")
+        chain = (await kube.request("GET", path, timeout=5))["certificates"]
     except (KubeError, TimeoutError, ValueError) as error:
         advice = (
             "This check needs permission to get pods/proxy, and the API server must be able to reach the pod."
         )
         return [("unchecked", SUBJECT, f"{unchecked}: {str(error) or 'the request timed out'}", advice)]
-    if not chain:
-        return [
-            ("unchecked", SUBJECT, f"{unchecked}: its version does not report it", "Upgrade the registry.")
-        ]
     if chain == installation.chain:
         return []  # The pods have already been compared with this certificate.
 
@@ -166,9 +160,6 @@ def read_pod_trust(pod: Mapping[str, Any], installation: Installation) -> PodTru
     sidecar: Mapping[str, Any] = next((each for each in containers if each["name"] == SIDECAR_CONTAINER), {})
     env = _read_environment(sidecar)
     if env.get("ROLLBOOK_REGISTRY") == installation.registry:
-        # A pod that was created by an older webhook has its CAs in the variable itself.
-        if inline := find_certificates(env.get("ROLLBOOK_REGISTRY_CA", "").encode()):
-            return PodTrust(name, frozenset(inline))
         if not bundle and not receives_updates:
             return PodTrust(name, None)
     elif not receives_updates:

@@ -95,7 +95,6 @@ class ClientProcess(NamedTuple):
         ip: The address of a sidecar's application, if it was configured.
         lease: The ID of the lease that holds the client's instances, if it has any. It must stay secret.
         silent_for: The seconds since the last message in a session.
-        is_older_sdk: Whether the client uses a session but has not declared that it reports parse errors.
     """
 
     reloads: bool | None = None
@@ -104,7 +103,6 @@ class ClientProcess(NamedTuple):
     ip: str = ""
     lease: str = ""
     silent_for: float = 0.0
-    is_older_sdk: bool = False
 
 
 class ListenerState(NamedTuple):

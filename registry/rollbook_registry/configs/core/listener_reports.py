@@ -45,7 +45,6 @@ class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
         lease, checks, check_time, silent_for: See `ClientProcess`.
         application_ip: The address that a sidecar has announced for its application.
         may_be_unread: Whether a sidecar receives the content without reloading the application.
-        hides_parse_errors: Whether the client is an SDK that does not report content that it cannot parse.
         is_new: Whether the client's pod has started with the content of the gray release.
         services: The services to which the client seems to belong.
     """
@@ -66,7 +65,6 @@ class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     application_ip: str = ""
     may_be_unread: bool = False
     is_new: bool = False
-    hides_parse_errors: bool = False
     services: list[ServiceKey] = []
 
     def find_state(self, current_md5: str) -> str:
@@ -206,7 +204,6 @@ def _describe_listener(
         application_ip=process.ip,
         # A sidecar reloads the application only for files. Otherwise, it waits until the application asks.
         may_be_unread=process.reloads is not None if status is None else not process.reloads,
-        hides_parse_errors=process.is_older_sdk and status is None,
         is_new=config is not None and is_new_pod(config.record, listener.client),
     )
     return client.find_state(config.record.md5 if config is not None else "") == DELIVERED, client

@@ -107,8 +107,8 @@ async def test_put_reports_invalid_input(registry, run, tmp_path):
 async def test_missing_endpoint_is_not_mistaken_for_an_empty_configuration(registry, run, tmp_path, editor):
     editor("exit 3")
     (tmp_path / "app.yaml").write_text("a: 1")
-    # Simulate an older registry by using a path prefix that has no configuration endpoints.
-    at = ("--at", f"{registry.url}/earlier")
+    # Simulate a missing route by using a path prefix that has no configuration endpoints.
+    at = ("--at", f"{registry.url}/elsewhere")
     status, output, errors = await run("diff", "app.yaml", str(tmp_path / "app.yaml"), *at)
     assert (status, output, "no endpoint exists at" in errors) == (2, b"", True), errors
     assert "no endpoint exists at" in (await run("edit", "app.yaml", *at))[2]

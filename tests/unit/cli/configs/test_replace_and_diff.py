@@ -32,20 +32,17 @@ async def test_a_doubtful_match_stops_or_warns(run, old, message, status):
     assert (await run("config", "get", "a.yaml")).stdout == CONTENT.replace(old, "x")
 
 
-@pytest.mark.parametrize("is_old_registry", [False, True])
-async def test_no_url_contains_the_secret(run, registry, monkeypatch, is_old_registry):
+async def test_no_url_contains_the_secret(run, registry, monkeypatch):
     urls, exchange = [], ApiClient._exchange
 
     async def record(api, request):
         urls.append(f"{request.url} {request.query}")
-        if is_old_registry:
-            request.headers.pop("Search-Text", None)
         return await exchange(api, request)
 
     monkeypatch.setattr(ApiClient, "_exchange", record)
     await registry.request("PUT", "/configs/a.yaml/gray/tag_blue", data=CONTENT.encode())
     await run("config", "search", "redis.host")
-    await run("config", "search", "-", input="hunter%41密\n", status=int(is_old_registry))
+    await run("config", "search", "-", input="hunter%41密\n")
     result = await run("config", "replace", "hunter%41密", "x", "-y")
     assert "a gray release of" in result.stderr
     assert "a.yaml: published" in result.stdout

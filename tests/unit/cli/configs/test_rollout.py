@@ -32,7 +32,7 @@ from tests.support.sidecar.rollout_fleet import (
 )
 from tests.support.timeouts import until
 
-from rollbook import Client, timeouts
+from rollbook import Client
 from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, SOURCE_HEADER, STAGED_FIX, STAGED_HEADER
 from rollbook_cli.commands import main
 from rollbook_cli.configs import rollout_release
@@ -390,14 +390,10 @@ async def test_new_pods_receive_the_content_only_on_request(fleet, option):
     assert NEW_MD5 not in fleet.pods[2].seen
 
 
-async def test_an_incomplete_or_older_client_list_is_rejected(fleet, monkeypatch):
+async def test_an_incomplete_client_list_is_rejected(fleet, monkeypatch):
     await fleet.add(3)
     monkeypatch.setattr(rollout_release, "MAX_GRAY_IPS", 2)
     await fleet.roll_out(fails="clients, not 3")
-    monkeypatch.setattr(clients_api, "_merge_disconnects", lambda _: None)
-    await fleet.roll_out(fails="too old")
-    monkeypatch.setattr(rollout_release, "MAX_GRAY_IPS", 10**6)  # Older registries reject the size.
-    await fleet.roll_out(fails="too old")
     assert fleet.list_reached() == []
 
 
@@ -411,38 +407,21 @@ async def test_syntax_errors_need_force(fleet):
 async def test_the_health_of_a_client_that_ignores_invalid_content_is_not_evidence(fleet):
     await fleet.add()
     assert (await fleet.roll_out("--force --require-evidence health"))["evidence"] == "health"
-    for option in ("--require-evidence health", "--require-health"):
+    for option in ("--require-evidence health", "--require-evidence address"):
         assert (await fleet.roll_out(f"--force {option}", "pool: [", fails="ignores invalid"))["steps"] == []
     forced = await fleet.roll_out("--force", "pool: [")
     assert forced["evidence"] == "connection"
     assert "stayed healthy" not in forced["progress"]
 
 
-@pytest.mark.parametrize("is_older", [True, False])
-async def test_a_rollout_parses_the_content_on_behalf_of_an_older_sdk(fleet, monkeypatch, is_older):
-    # A step ends only after the registry has received a message from each client, and an idle SDK client
-    # sends nothing but pings.
-    monkeypatch.setattr(timeouts, "PING_IDLE_SECONDS", 0.2)
-    client = Client(fleet.registry.address)
-    if is_older:
-        del client._connection.client_fields["parse_errors"]
-    async with client, client.config("app.yaml"):
-        await fleet.roll_out()
-        # The syntax check accepts a template, and a current SDK that only reads the text does not object.
-        await fleet.roll_out(content="a: {{ .Values.x }}", fails="cannot parse" if is_older else None)
-
-
-@pytest.mark.parametrize("is_older", [True, False])
-async def test_an_sdk_client_that_starts_with_unparsable_content_fails_the_step(fleet, is_older):
+async def test_an_sdk_client_that_starts_with_unparsable_content_fails_the_step(fleet):
     pod, client = await fleet.add(ip="127.0.0.1"), Client(fleet.registry.address)
-    if is_older:
-        del client._connection.client_fields["parse_errors"]
     rollout = asyncio.create_task(
         fleet.roll_out("--steps 100% --pause 3s", "a: {{ x }}", fails="cannot parse")
     )
     await until(lambda: len(pod.seen) > 1)
     async with client, client.config("app.yaml") as config:
-        assert is_older or config.value_problem
+        assert config.value_problem
         await rollout
         await fleet.wait_for_client("127.0.0.1", state="delivered", md5=OLD_MD5)
 
@@ -563,7 +542,7 @@ async def test_a_step_whose_history_is_lost_is_delivered_again(fleet, restarted)
     if restarted == "registry":
         fleet.registry.server.configs.subscriptions.disconnects.recorded_since = time.time()
     fleet.pods[0].react = lambda pod: pod.report(restarts=2)
-    result = await fleet.roll_out("--require-health", fails="a container in its pod restarted")
+    result = await fleet.roll_out("--require-evidence address", fails="a container in its pod restarted")
     assert "Repeating all steps" in result["progress"]
     assert (fleet.pods[0].seen[:4], await fleet.read_state()) == ([OLD_MD5, NEW_MD5] * 2, (OLD,))
 

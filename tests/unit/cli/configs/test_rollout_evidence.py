@@ -74,7 +74,7 @@ async def test_the_health_of_a_client_behind_nat_is_that_of_its_own_instances(fl
 
 async def test_pods_behind_one_address_are_selected_separately(fleet):
     await fleet.add(10, source=MESH, announces={})
-    result = await fleet.roll_out("--require-health")
+    result = await fleet.roll_out("--require-evidence address")
     assert (count_clients(result), result["evidence"]) == ([1, 2, 10], "health")
     assert (result["steps"][0]["ids"], result["steps"][0]["ips"]) == (["pod:pod-0"], [MESH])
     assert "10 clients stayed healthy" in result["progress"]
@@ -196,7 +196,7 @@ async def test_foreign_instances_can_fail_a_sidecar_but_never_count_as_its_healt
     await neighbor.register(entry)
     announces = {"ip": ip} if ip == "127.0.8.8" else {}
     await fleet.add(source="127.0.9.9", registers=False, announces=announces, react=react)
-    await fleet.roll_out("--require-health", fails="only weaker evidence")
+    await fleet.roll_out("--require-evidence address", fails="only weaker evidence")
     await fleet.roll_out(fails="an instance at its address turned unhealthy")
 
 
@@ -221,7 +221,9 @@ async def test_clients_with_better_evidence_are_selected_first(fleet):
     await fleet.add(announces={"checks": "false"})
     await add_consumers(fleet)
     await fleet.add(announces={"reloads": "true"})
-    result = await fleet.roll_out("--require-health", fails="only weaker evidence is available for 2 clients")
+    result = await fleet.roll_out(
+        "--require-evidence address", fails="only weaker evidence is available for 2 clients"
+    )
     assert (result["steps"], fleet.list_reached()) == ([], [])
     result = await fleet.roll_out("--steps 25,50,100")
     assert result["steps"][2]["ids"] == ["pod:pod-3", "pod:pod-2", "pod:pod-0", "pod:pod-1"]

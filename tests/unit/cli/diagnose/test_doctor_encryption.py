@@ -170,7 +170,7 @@ def test_no_key_is_removable_while_any_replica_may_need_it(affected, changes, wa
     assert "can be removed" not in str(findings)
 
 
-def test_a_replica_without_keys_or_with_an_older_version_is_named():
+def test_a_replica_without_keys_is_named():
     views = {0: make_view(0), 1: make_view(1, has_keys=False)}
     _, (level, _, detail, _) = check_encryption(views[0], views)
     assert (level, detail.partition(": ")[2]) == ("warning", f"{NEW} on replica 0, none on replica 1")

@@ -41,7 +41,7 @@ async def test_gaps_fail_only_with_strict(registry):
     assert (await doctor(registry, "--strict"))[0] == 1
 
 
-async def test_an_older_registry_is_unchecked(start, monkeypatch):
+async def test_an_unavailable_report_leaves_security_unchecked(start, monkeypatch):
     monkeypatch.setattr(InstallationApi, "routes", lambda _: [])
     registry = await start()
     status, found = await doctor(registry)

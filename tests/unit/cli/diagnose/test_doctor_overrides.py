@@ -39,7 +39,7 @@ class Pod:
         self.operator.put(Entry(**PORT | key, owner="uid", ready=True))
         await until(lambda: [each.owner for each in self.list_instances()] == ["uid"])
 
-    async def store_old_override(self, reason="leak", **key):
+    async def store_override(self, reason="leak", **key):
         override = Override(enabled=False, reason=reason, at=time.time())
         change = OverrideChange(EntryRef(**PORT | key), override)
         await self.registry.server.record_service.write_records(change)
@@ -60,21 +60,9 @@ class Pod:
         (finding,) = (each for each in findings if "override" in json.dumps(each))
         return finding
 
-    async def follow(self, advice, *options, position=-1, status=0):
+    async def follow(self, advice, *options, position=-1):
         result = await self.run(*shlex.split(re.findall(r"`rollbook (.*?)`", advice)[position]), *options)
-        assert result.exit_code == status, result.output
-
-
-def omit_pod_field(monkeypatch):
-    """Make the override list look like that of an older registry."""
-    monkeypatch.setattr("rollbook_registry.api.http.records.overrides.get_overridden_pod", lambda *_: None)
-
-
-def ignore_earlier_keys(monkeypatch):
-    """Like an older registry, apply an override only to its own key, but still list it as present."""
-    omit_pod_field(monkeypatch)
-    monkeypatch.setattr("rollbook_registry.naming.state.durable_records.get_overridden_pod", lambda *_: "")
-    monkeypatch.setattr("rollbook_registry.api.http.records.overrides.is_in_effect", lambda *_: True)
+        assert result.exit_code == 0, result.output
 
 
 @pytest.fixture
@@ -90,58 +78,34 @@ async def pod(start):
     return pod
 
 
-@pytest.mark.parametrize("is_registered", [True, False])
-@pytest.mark.parametrize("action", ["upgrade", "roll back"])
-async def test_doctor_reports_an_override_under_an_earlier_key(pod, monkeypatch, action, is_registered):
-    if action == "upgrade":
-        omit_pod_field(monkeypatch)
-    if is_registered:
-        await pod.add_register_annotation()
-    for is_wanted in (False, True):
-        await pod.store_old_override(cluster="east", owner="uid")
-        finding = await pod.diagnose()
-        assert (finding["level"], action in finding["detail"]) == ("warning", True)
-        if is_wanted:
-            await pod.follow(finding["advice"], "--disabled", position=0)
-        else:
-            await pod.follow(finding["advice"])
-        assert (await pod.diagnose())["level"] == "ok"
-        assert [each.enabled for each in pod.list_instances()] == [not is_wanted]
-
-
-@pytest.mark.parametrize("service", ["orders", "empty"], ids=["reused address", "no instances"])
-async def test_doctor_says_that_the_warning_about_a_deregistered_pod_can_be_ignored(
-    pod, monkeypatch, service
-):
-    omit_pod_field(monkeypatch)
-    monkeypatch.setattr("rollbook_cli.services.fetching.MAX_SINGLE_REQUESTS", 1)
-    await pod.store_old_override(service="absent")
-    await pod.add_register_annotation()
-    await pod.store_old_override(service=service, owner="other")
-    finding = await pod.diagnose()
-    assert "reason: leak" in finding["detail"]
-    assert "ignore this warning" in finding["advice"]
-
-
-@pytest.mark.parametrize("command", [("online",), ("override", "set", "--enabled")])
-async def test_enabling_warns_if_an_older_registry_keeps_an_override(pod, monkeypatch, command):
-    ignore_earlier_keys(monkeypatch)
-    await pod.add_register_annotation()
-    await pod.store_old_override(cluster="east", owner="uid")
-    assert "override 127.0.0.1:80:east:uid" in (await pod.run(*command, "orders", "uid", *SCOPE)).stderr
-
-
-async def test_suggested_delete_command_keeps_an_override_that_has_moved_to_a_longer_key(pod):
-    await pod.run("offline", "orders", "orders-1", *SCOPE)
+async def test_advice_moves_an_override_to_the_current_key_of_its_pod(pod):
+    await pod.store_override()
     await pod.add_register_annotation()
     advice = (await pod.diagnose())["advice"]
     await pod.follow(advice, "--disabled", position=0)
-    await pod.follow(advice, status=1)
+    await pod.follow(advice)
+    assert (await pod.diagnose())["level"] == "ok"
     assert [each.enabled for each in pod.list_instances()] == [False]
 
 
-async def test_advice_ties_an_old_override_to_its_pod(pod):
-    await pod.store_old_override()
+async def test_doctor_accepts_an_override_that_follows_its_pod_to_another_key(pod):
+    await pod.run("offline", "orders", "orders-1", *SCOPE)
+    await pod.add_register_annotation()
+    assert (await pod.diagnose())["level"] == "ok"
+    assert [each.enabled for each in pod.list_instances()] == [False]
+
+
+async def test_exact_delete_keeps_an_override_that_has_moved_to_a_longer_key(pod):
+    await pod.run("offline", "orders", "orders-1", *SCOPE)
+    await pod.add_register_annotation()
+    await pod.run("override", "set", "orders", "uid", "--disabled", *SCOPE)
+    result = await pod.run("override", "delete", "--exact", "orders", "127.0.0.1:80:DEFAULT", *SCOPE)
+    assert result.exit_code == 1
+    assert [each.enabled for each in pod.list_instances()] == [False]
+
+
+async def test_advice_ties_an_override_to_its_pod(pod):
+    await pod.store_override()
     finding = await pod.diagnose()
     assert "not tied to pod orders-1" in finding["detail"]
     await pod.follow(finding["advice"], "--disabled")
@@ -152,13 +116,13 @@ async def test_advice_ties_an_old_override_to_its_pod(pod):
 
 
 async def test_doctor_advises_repeating_a_nacos_update_through_the_nacos_api(pod):
-    await pod.store_old_override(NACOS_OVERRIDE_REASON)
+    await pod.store_override(NACOS_OVERRIDE_REASON)
     assert "through the Nacos API" in (await pod.diagnose())["advice"]
 
 
 @pytest.mark.parametrize("command", [("online",), ("override", "delete")])
 async def test_online_and_delete_warn_of_a_remaining_override_without_a_pod_uid(pod, command):
-    await pod.store_old_override()
+    await pod.store_override()
     await pod.add_register_annotation()
     assert "not tied to the pod" in (await pod.diagnose())["detail"]
     await pod.run("offline", "orders", "uid", *SCOPE)
@@ -179,36 +143,15 @@ async def test_doctor_accepts_the_overrides_of_virtual_machines_and_absent_insta
     (await pod.registry.client()).put(Entry(**PORT | {"ip": "127.0.0.8"}))
     await until(lambda: len(pod.list_instances()) == 2)
     for key in ({"ip": "127.0.0.8"}, {"ip": "127.0.0.9"}, {"owner": "other"}, {"service": "absent"}):
-        await pod.store_old_override(**key)
+        await pod.store_override(**key)
     finding = await pod.diagnose()
     assert (finding["level"], "4 overrides" in finding["detail"]) == ("ok", True)
 
 
 async def test_apply_reports_a_competing_override_at_the_other_address_of_a_dual_stack_pod(pod):
-    await pod.store_old_override(ip="::1", owner="uid")
+    await pod.store_override(ip="::1", owner="uid")
     result = await pod.run_with_manifest("apply", instance="127.0.0.1:80", weight=2)
     assert "also has an override under [::1]:80" in result.stderr
-
-
-@pytest.mark.parametrize(
-    ("key", "status", "message"),
-    [
-        ("east:uid", 1, "spec.instance to 127.0.0.1:80:DEFAULT:uid"),
-        ("DEFAULT", 1, "spec.instance to 127.0.0.1:80:DEFAULT:uid"),
-        ("DEFAULT:other", 0, "has no effect yet"),
-        ("DEFAULT:uid", 0, ""),
-    ],
-)
-async def test_apply_and_diff_report_a_key_that_an_older_registry_ignores(
-    pod, monkeypatch, key, status, message
-):
-    ignore_earlier_keys(monkeypatch)
-    await pod.add_register_annotation()
-    for command in (["apply"], ["apply", "--dry-run"], ["diff"]):
-        result = await pod.run_with_manifest(*command, instance=f"127.0.0.1:80:{key}", weight=2)
-        assert result.exit_code == status
-        assert message in result.stderr if message else not result.stderr
-    assert pod.list_instances()[0].weight == (1 if message else 2)
 
 
 @pytest.mark.parametrize("limit", [1, 50], ids=["bulk request", "single requests"])

@@ -61,10 +61,7 @@ async def test_the_sidecars_of_all_replicas_are_counted(tmp_path, connect):
         await connect(second, "reloads=true&version=1.9.0")
         await connect(third, "reloads=false")
         await connect(third, "")
-        detail = (
-            "3 running 1.10.0, 1 running 1.9.0, 1 without a known version, "
-            "1 older client that may be a sidecar or an SDK"
-        )
+        detail = "3 running 1.10.0, 1 running 1.9.0, 1 without a known version"
         async with asyncio.timeout(TIMEOUT):
             while (found := await describe_sidecars(first)) != [("ok", detail)]:
                 assert found[-1][0] == "warning"  # a replica was too slow to respond

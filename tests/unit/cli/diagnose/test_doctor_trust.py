@@ -29,15 +29,16 @@ OPERATOR = container(
 )
 
 
-def older(name, cas, registry=REGISTRY):
-    spec = {"initContainers": [container("rollbook-sidecar", REGISTRY=registry, REGISTRY_CA=cas)]}
-    return {"metadata": {"namespace": "shop", "name": name}, "spec": spec}
+def follower(name, cas, registry=REGISTRY, source="rollbook/cas"):
+    sidecar = container("rollbook-sidecar", REGISTRY=registry, REGISTRY_CA="/var/run/secrets/rollbook/ca.crt")
+    annotations = {SOURCE_ANNOTATION: source, BUNDLE_ANNOTATION: cas}
+    metadata = {"namespace": "shop", "name": name, "annotations": annotations}
+    return {"metadata": metadata, "spec": {"initContainers": [sidecar]}}
 
 
-def follower(name, cas):
-    pod = older(name, "/var/run/secrets/rollbook/ca.crt")
-    pod["metadata"]["annotations"] = {SOURCE_ANNOTATION: "rollbook/cas", BUNDLE_ANNOTATION: cas}
-    return pod
+def fixed(name, cas, registry=REGISTRY):
+    """Return a pod whose CAs come from a ConfigMap that this installation's operator does not manage."""
+    return follower(name, cas, registry, source="other/cas")
 
 
 def nacos_client(name):
@@ -91,14 +92,14 @@ def new(tmp_path):
 
 
 async def test_pods_with_the_current_cas_are_counted_and_unrelated_pods_are_ignored(old, new):
-    finished = older("finished", old.pem) | {"status": {"phase": "Succeeded"}}
-    foreign = older("foreign", old.pem, registry="rollbooks://rollbook.other.svc:7848")
+    finished = fixed("finished", old.pem) | {"status": {"phase": "Succeeded"}}
+    foreign = fixed("foreign", old.pem, registry="rollbooks://rollbook.other.svc:7848")
     ((level, _, detail, _),) = await check(new.secret_data(HOST), follower("a", new.pem), finished, foreign)
     assert (level, detail.startswith("delivered to 1 pod: 'CN=authority' (SHA-256 ")) == ("ok", True)
 
 
 async def test_pods_that_do_not_trust_the_certificate_are_errors(old, new):
-    pods = older("a", old.pem), follower("b", old.pem), follower("c", ""), follower("fine", new.pem)
+    pods = fixed("a", old.pem), follower("b", old.pem), follower("c", ""), follower("fine", new.pem)
     ((level, _, detail, advice),) = await check(new.secret_data(HOST), *pods)
     assert (level, detail.endswith("not trusted by 3 pods: shop/a, shop/b, shop/c")) == ("error", True)
     assert "cannot be updated in 1 pod: shop/a. Recreate" in advice
@@ -107,7 +108,7 @@ async def test_pods_that_do_not_trust_the_certificate_are_errors(old, new):
 
 async def test_pods_that_would_not_trust_the_next_ca_are_named(old, new):
     both = old.pem + new.pem
-    pods = older("behind", old.pem), older("ready", both), follower("fine", both), nacos_client("java")
+    pods = fixed("behind", old.pem), fixed("ready", both), follower("fine", both), nacos_client("java")
     findings = await check(old.secret_data(HOST) | {"ca.crt": both}, *pods)
     assert [(level, detail) for level, _, detail, _ in findings] == [
         ("warning", "a CA in the registry's Secret is missing from 1 pod: shop/behind"),
@@ -120,7 +121,7 @@ async def test_cas_that_were_removed_from_the_secret_are_reported(old, new):
     both = new.pem + old.pem
     ((_, _, detail, advice),) = await check(new.secret_data(HOST), follower("a", both), stored=both)
     assert (detail, "-n rollbook patch configmap cas" in advice) == ("pods still trust 1 previous CA", True)
-    findings = await check(new.secret_data(HOST), older("a", both), follower("b", both))
+    findings = await check(new.secret_data(HOST), fixed("a", both), follower("b", both))
     assert [each[2] for each in findings] == [
         "a CA that has been removed is still trusted by 2 pods: shop/a, shop/b"
     ]
@@ -176,8 +177,6 @@ async def test_advice_says_that_a_self_signed_issuer_changes_the_ca_at_renewal(o
 async def test_unreadable_secret_is_not_reported_as_ok():
     assert [each[0] for each in await check(None)] == ["unchecked"]
     assert await check(None, operator=container("operator")) == []
-    older_chart = container("operator", "--registry-ca=/etc/rollbook/tls/ca.crt")
-    assert [each[0] for each in await check(None, operator=older_chart)] == ["unchecked"]
 
 
 async def test_pods_are_compared_with_the_certificate_of_each_replica(old, new):
@@ -191,6 +190,6 @@ async def test_pods_are_compared_with_the_certificate_of_each_replica(old, new):
     ]
 
 
-@pytest.mark.parametrize("view", [{}, TimeoutError(), KubeError(403, "Forbidden", "pods/proxy")])
+@pytest.mark.parametrize("view", [TimeoutError(), KubeError(403, "Forbidden", "pods/proxy")])
 async def test_replica_with_an_unknown_certificate_is_not_reported_as_ok(old, view):
     assert [each[0] for each in await check(old.secret_data(HOST), view=view)] == ["unchecked"]

@@ -9,7 +9,6 @@ from tests.support.configs.manifests import Cli, config, login, manifest
 from tests.support.registry.logins import start_with_users
 
 from rollbook.model.configs import make_config_key
-from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.manifests.schema import Configuration, make_resource_name
 from rollbook_cli.manifests.yaml_documents import parse_yaml
 from rollbook_cli.output.yaml_output import format_yaml
@@ -89,21 +88,6 @@ async def test_an_export_fails_if_a_stored_configuration_is_corrupted(registry):
     registry.server.configs.catalog.unreadable = frozenset({make_config_key("broken")})
     result = await cli.run("export", "-A", "--configs", status=1)
     assert (result.stdout, "public/DEFAULT_GROUP/broken" in result.stderr) == ("", True)
-
-
-async def test_export_warns_if_the_registry_is_too_old_to_list_gray_releases(registry, tmp_path, monkeypatch):
-    list_configs = ApiClient.list_configs
-
-    async def list_with_unknown_parameter(api, filters):
-        return await list_configs(api, {name.replace("gray", "unknown"): v for name, v in filters.items()})
-
-    monkeypatch.setattr(ApiClient, "list_configs", list_with_unknown_parameter)
-    cli = Cli(registry)
-    await cli.apply([config("a")])
-    result = await cli.run("export", "--configs")
-    assert ("dataId: a" in result.stdout, "cannot list them" in result.stderr) == (True, True)
-    assert "cannot list them" in (await cli.run("export", "--kind", "GrayRelease", status=1)).stderr
-    assert "too old" in (await cli.run("config", "export", str(tmp_path / "all.zip"))).stderr
 
 
 async def test_more_instances_than_fit_into_one_quota_check_are_applied(registry):

@@ -101,32 +101,14 @@ async def test_a_record_that_the_operator_has_taken_over_is_kept(cli, registry):
     assert "kept" not in (await cli.apply([A], "--prune", "app")).stdout
 
 
-async def test_an_old_inventory_is_adopted_only_by_the_namespace_that_wrote_it(cli, registry):
-    await cli.apply([A, B, manifest("Namespace", "staging", title="Staging")], "-n", "staging")
-    old = (config_id("staging", "a"), config_id("staging", "b"), "Namespace/staging")
-    await write_inventory(registry, "app.json", *old)
-    assert "not pruning 3 records" in (await cli.apply([A], "-n", "live", "--prune", "app")).stderr
-    assert stored(registry) == ["live/a", "staging/a", "staging/b"]
-    result = await cli.apply([A], "-n", "staging", "--prune", "app")
-    assert "Namespace/staging deleted" in result.stdout
-    assert stored(registry) == ["live/a", "staging/a"]
-    assert (await cli.apply([A], "-n", "live", "--prune", "app")).stderr == ""
-
-
-async def test_an_old_inventory_with_several_namespaces_is_divided_between_them(cli, registry):
-    await cli.apply([config("a", namespace=namespace) for namespace in ("staging", "live")])
-    await write_inventory(registry, "app.json", config_id("staging", "a"), config_id("live", "a"))
-    await cli.apply([B], "-n", "live", "--prune", "app")
-    assert stored(registry) == ["live/b", "staging/a"]
-    await cli.apply([B], "-n", "staging", "--prune", "app")
-    assert stored(registry) == ["live/b", "staging/b"]
-
-
-async def test_an_old_inventory_of_another_set_protects_its_records(cli, registry):
+@pytest.mark.parametrize("data_id", ["app.json", "other.json"])
+async def test_an_inventory_without_a_namespace_protects_its_records(cli, registry, data_id):
+    await cli.apply([B])
     await cli.apply([A, KEEP], "--prune", "app")
-    await write_inventory(registry, "other.json", config_id("public", "a"))
+    await write_inventory(registry, data_id, config_id("public", "a"), config_id("public", "b"))
     await cli.apply([KEEP], "--prune", "app")
-    assert stored(registry) == ["public/a", "public/keep"]
+    assert stored(registry) == ["public/a", "public/b", "public/keep"]
+    assert data_id not in (await cli.run("export", "-A", "--configs")).stdout
 
 
 async def test_records_of_an_interrupted_run_are_pruned_later(cli, registry, monkeypatch):

@@ -271,13 +271,12 @@ async def test_split_warns_while_a_dubbo_provider_warms_up(
     assert ("still warming up" in await registry.text(SERVICE_PAGE)) == bool(expected)
 
 
-@pytest.mark.parametrize("is_older_registry", [False, True])
-async def test_offline_waits_for_the_initial_sync(cli, registry, monkeypatch, is_older_registry):
+async def test_offline_waits_for_the_initial_sync(cli, registry, monkeypatch):
     lookups = []
 
     async def fetch(api, name):
         lookups.append(await fetching.fetch_memberships(api, name))
-        return msgspec.structs.replace(lookups[-1], settled=None) if is_older_registry else lookups[-1]
+        return lookups[-1]
 
     monkeypatch.setattr(all_services, "fetch_memberships", fetch)
     offline = functools.partial(cli, "--at", registry.url, "offline", "--all-services", "10.0.0.1")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import json
 
-import msgspec
 import pytest
 from tests.support.console.html_client import visitor
 from tests.support.nacos.grpc_client import connected
@@ -72,7 +71,7 @@ async def test_split_names_only_the_callers_that_may_not_follow_it(rollbook, reg
     assert texts == (
         "  127.0.0.1 ignores splits. If it is a bridge, the clients of its Nacos server also ignore them.",
         "  127.0.0.1 is the operator. Kubernetes Services skip subsets at 0% but ignore other percentages.",
-        "  127.0.0.1 has not announced support for splits, so it may be too old to follow them.",
+        "  127.0.0.1 has not announced support for splits, so it may not follow them.",
     )
     assert shares == ("33.3% to version=v2.", "0% to version=v2.", "33.3% to version=v2.")
     assert (await rollbook("split", "orders", "--clear")).stderr == ""
@@ -107,16 +106,15 @@ async def test_split_counts_the_callers_that_it_does_not_list(rollbook, registry
     assert (await rollbook(*HOLD_CANARY)).stderr.endswith("  and 2 more\n")
 
 
-@pytest.mark.parametrize(("code", "reason"), [("not_found", "too old"), ("forbidden", "no access")])
-async def test_split_succeeds_but_reports_that_it_cannot_check(rollbook, monkeypatch, code, reason):
+async def test_split_succeeds_but_reports_that_it_cannot_check(rollbook, monkeypatch):
     async def reject(*_):
-        raise Problem(code, "no access")
+        raise Problem("forbidden", "no access")
 
     monkeypatch.setattr(diagnostics, "collect_reports", reject)
     result = await rollbook(*HOLD_CANARY)
     assert "version=v2" in result.stdout
     assert result.stderr.startswith("Warning: cannot check which callers follow the split: ")
-    assert reason in result.stderr
+    assert "no access" in result.stderr
 
 
 async def test_callers_of_all_replicas_are_listed_or_reported_as_missing(tmp_path, monkeypatch):
@@ -133,12 +131,9 @@ async def test_callers_of_all_replicas_are_listed_or_reported_as_missing(tmp_pat
             await subscribe_without_announcement(replica)
         assert await summarize() == (2, 2, [])
 
-        report = second.core.subscriptions.describe_subscribers(ORDERS, 50)
-        older_report = msgspec.structs.replace(report, split_callers=[], split_caller_count=None)
-        second.distro.client_queries.describe_subscribers = lambda *_: older_report
         await third.stop()
         await until(lambda: len(first.replication.serving_replicas()) == 2)
-        assert await summarize() == (1, 1, [1, 2])
+        assert await summarize() == (2, 2, [2])
 
 
 async def test_offline_warns_about_the_last_instance_and_continues(rollbook):

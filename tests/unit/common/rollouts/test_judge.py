@@ -82,6 +82,7 @@ def make_list(apps, now, *, has_operator=True, is_silent=False):
         if app.kind not in {"instance", "pod"}:
             disconnects.setdefault(app.id or app.ip, []).extend(start for start, _ in app.list_crashes(now))
     return ConfigClients(
+        delivered=0,
         version=1,
         md5="old",
         total=len(clients),

@@ -51,18 +51,18 @@ async def output_of(registry, *arguments):
 
 
 async def test_services_and_instances_are_listed(registry):
-    assert await output_of(registry, "services") == "No services found\n"
+    assert await output_of(registry, "get") == "No services found in namespace public\n"
     await registry.request("POST", INSTANCES, json=BODY)
-    assert (await output_of(registry, "services")).splitlines() == [
+    assert (await output_of(registry, "get")).splitlines() == [
         "SERVICE  HEALTHY  INSTANCES",
         "orders   1        1",
     ]
-    assert (await output_of(registry, "show", "orders")).splitlines()[1].split()[:2] == [
+    assert (await output_of(registry, "get", "orders")).splitlines()[1].split()[:2] == [
         "10.0.0.1:8080",
         "healthy",
     ]
     hint = "Service orders exists in namespace public; try --namespace public"
-    found = await run_command(registry, "--namespace", "n", "show", "orders")
+    found = await run_command(registry, "--namespace", "n", "get", "orders")
     assert found == (1, f"Service orders has no instances\n{hint}\n")
 
 
@@ -70,14 +70,14 @@ async def test_services_are_listed_across_pages(registry):
     speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(*(an_entry(service=f"s{n}") for n in range(1001)))
-    assert len((await output_of(registry, "services")).splitlines()) == 1002
+    assert len((await output_of(registry, "get")).splitlines()) == 1002
 
 
 async def test_service_names_with_url_special_characters_are_supported(registry):
     speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry(service="a#b?c%20"))
-    assert "10.0.0.1:8080" in await output_of(registry, "show", "a#b?c%20")
+    assert "10.0.0.1:8080" in await output_of(registry, "get", "a#b?c%20")
     assert "healthy" in await output_of(registry, "explain", "a#b?c%20", KEY)
 
 
@@ -89,12 +89,12 @@ async def test_an_instance_is_taken_offline_and_brought_online(registry):
     await registry.request("POST", INSTANCES, json=BODY)
     output = await output_of(registry, "offline", "orders", "10.0.0.1:8080", "--reason", "disk swap")
     assert output == f"Instance {KEY} of service orders marked offline\n"
-    assert "offline" in await output_of(registry, "show", "orders")
+    assert "offline" in await output_of(registry, "get", "orders")
     assert "override: offline (disk swap)" in await output_of(registry, "explain", "orders", KEY)
     assert await output_of(registry, "online", "orders", KEY) == (
         f"Instance {KEY} of service orders is no longer marked offline\n"
     )
-    assert "offline" not in await output_of(registry, "show", "orders")
+    assert "offline" not in await output_of(registry, "get", "orders")
 
 
 async def test_online_warns_if_the_instance_was_registered_as_disabled(registry):
@@ -172,20 +172,20 @@ async def test_a_mistyped_instance_is_neither_taken_offline_nor_brought_online(r
 
 
 async def test_overrides_lists_all_namespaces_and_includes_absent_instances(registry):
-    assert await output_of(registry, "overrides") == "No overrides found\n"
+    assert await output_of(registry, "override", "get") == "No overrides found\n"
     await registry.request("POST", INSTANCES, json=BODY)
     await registry.request("PUT", f"{INSTANCES}/{KEY}/override", json={"weight": 2, "metadata": {"a": "b"}})
     mistyped = ("offline", "ordres", "10.0.0.1:8080", "--absent", "--reason", "disk swap")
     await output_of(registry, "--namespace", "shpo", *mistyped)
-    lines = [line.split() for line in (await output_of(registry, "overrides")).splitlines()]
+    lines = [line.split() for line in (await output_of(registry, "override", "get")).splitlines()]
     assert lines[1:] == [
         ["public", "DEFAULT_GROUP", "orders", KEY, "yes", "weight", "2,", "a=b"],
         ["shpo", "DEFAULT_GROUP", "ordres", KEY, "no", "offline", "disk", "swap"],
     ]
-    (absent,) = json.loads(await output_of(registry, "overrides", "--absent", "-o", "json"))
+    (absent,) = json.loads(await output_of(registry, "override", "get", "--absent", "-o", "json"))
     assert (absent["service"], absent["present"]) == ("ordres", False)
     await output_of(registry, "--namespace", "shpo", "online", "ordres", "10.0.0.1:8080")
-    assert await output_of(registry, "overrides", "--absent") == "No overrides found\n"
+    assert await output_of(registry, "override", "get", "--absent") == "No overrides found\n"
 
 
 async def test_a_pods_name_is_enough_to_take_all_its_ports_offline(registry):
@@ -241,7 +241,7 @@ async def test_events_are_listed_newest_first(registry):
 
 
 async def test_disagreements_are_reported(registry):
-    assert await output_of(registry, "disagreements") == (
+    assert await output_of(registry, "drift") == (
         "Drift cannot be detected: no Kubernetes operator is connected to this registry.\n"
     )
     began = time.monotonic()
@@ -249,7 +249,7 @@ async def test_disagreements_are_reported(registry):
         lambda c, now: c.pod_removal.fence_pods([protocol.GonePod(uid="u", ips=["10.0.0.1"])], now)
     )
     await registry.problem("POST", INSTANCES, json={**BODY, "owner": "u"})
-    header, line = (await output_of(registry, "disagreements")).splitlines()
+    header, line = (await output_of(registry, "drift")).splitlines()
     assert header.split()[:2] == ["KIND", "AGE"]
     kind, age, *rest = line.split()
     assert (kind, rest[:3]) == ("zombie", ["s", "u", "10.0.0.1"])
@@ -271,22 +271,20 @@ async def test_failed_command_prints_the_reason_and_exits_with_status_1(registry
             "bad_value: invalid reason",
         ),
         (("--namespace", "a b", "events", "orders"), "bad_value: invalid namespace"),
-        (("show", "a/b"), "bad_value: invalid service 'a/b'"),
+        (("get", "a/b"), "bad_value: invalid service 'a/b'"),
     ):
         status, output = await run_command(registry, *arguments)
         assert status == 1
         assert text in output
     closed = f"127.0.0.1:{free_port()}"
-    result = await asyncio.to_thread(CliRunner().invoke, main, ["--at", closed, "disagreements"])
+    result = await asyncio.to_thread(CliRunner().invoke, main, ["--at", closed, "drift"])
     assert result.exit_code == 1
     assert f"cannot reach http://{closed}" in result.output
 
 
 async def test_command_unsupported_by_a_sidecar_suggests_using_a_registry(registry):
     # For an unknown path, the registry returns the same error as a sidecar would.
-    result = await asyncio.to_thread(
-        CliRunner().invoke, main, ["--at", f"{registry.url}/elsewhere", "disagreements"]
-    )
+    result = await asyncio.to_thread(CliRunner().invoke, main, ["--at", f"{registry.url}/elsewhere", "drift"])
     assert result.exit_code == 1
     assert "connect to a registry instead with --at HOST:8848" in result.output
 
@@ -377,8 +375,6 @@ async def test_get_lists_services_and_instances_as_tables_and_json(registry):
     speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry(), an_entry(service="stock"))
-    assert await output_of(registry, "get") == await output_of(registry, "services")
-    assert await output_of(registry, "get", "orders") == await output_of(registry, "show", "orders")
     both = await output_of(registry, "get", "orders", "stock")
     assert [line for line in both.splitlines() if line.endswith(":")] == ["orders:", "stock:"]
     counted = json.loads(await output_of(registry, "get", "-o", "json"))

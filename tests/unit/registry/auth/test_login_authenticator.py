@@ -144,7 +144,7 @@ async def test_sidecar_logs_in_with_a_file(registry, login):
 
 
 async def test_command_line_logs_in_with_a_file(registry, login):
-    process = await run("rollbook", "--at", registry.url, "--token-file", login, "services")
+    process = await run("rollbook", "--at", registry.url, "--token-file", login, "get")
     _, errors = await process.communicate()
     assert (process.returncode, errors) == (0, b"")
 

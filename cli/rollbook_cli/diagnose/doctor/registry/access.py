@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from rollbook_cli.connection.api_client import ApiClient, RefusedError, read_token_expiry
+from rollbook_cli.connection.api_client import ApiClient, read_token_expiry
 from rollbook_cli.diagnose.doctor.findings import Finding, describe_silent_replicas
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_common.program.wording import format_count
@@ -36,8 +36,7 @@ async def check_rejections(api: ApiClient, *, is_encrypted: bool) -> AsyncIterat
     try:
         report = await api.fetch_json("/rejections", RejectionReport, scoped=False)
     except click.ClickException as error:
-        if not (isinstance(error, RefusedError) and error.code == "not_found"):  # an older registry
-            yield Finding("warning", subject, f"could not be checked: {error.message}")
+        yield Finding("warning", subject, f"could not be checked: {error.message}")
         return
     for found in report.rejections:
         example = f"{found.client}: {found.error}" if found.client else "visible to administrators"

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 import click
 import msgspec
 
-from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.diagnose.doctor.findings import Finding
 from rollbook_cli.diagnose.doctor.registry.access import check_identity, check_rejections
 from rollbook_cli.diagnose.doctor.registry.backups import check_backups
@@ -43,6 +42,7 @@ from rollbook_common.api.nacos_clients import NacosClientReport
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from rollbook_cli.connection.api_client import ApiClient
     from rollbook_cli.diagnose.doctor.server import Server
 
 
@@ -102,8 +102,7 @@ async def _check_installation(api: ApiClient) -> tuple[InstallationReport, list[
     try:
         report = await api.fetch_json("/installation", InstallationReport, scoped=False)
     except click.ClickException as error:
-        is_old = isinstance(error, RefusedError) and error.code == "not_found"
-        advice = "Upgrade the registry." if is_old else "Run the command as an administrator."
+        advice = "Run the command as an administrator."
         finding = Finding("unchecked", "security", f"could not be checked: {error.message}", advice)
         return InstallationReport(security=[]), [finding]
     found = [] if report.etcd is None else [check_etcd_quorum(report.etcd)]
@@ -120,8 +119,7 @@ async def _check_nacos_clients(api: ApiClient) -> AsyncIterator[Finding]:
     try:
         report = await api.fetch_json("/client-problems", NacosClientReport, scoped=False)
     except click.ClickException as error:
-        if not (isinstance(error, RefusedError) and error.code == "not_found"):  # an older registry
-            yield Finding("warning", "Nacos clients", f"could not be checked: {error.message}")
+        yield Finding("warning", "Nacos clients", f"could not be checked: {error.message}")
         return
     for fields in check_nacos_clients(report):
         yield Finding(*fields)

@@ -24,7 +24,7 @@ async def check_deliveries(api: ApiClient) -> AsyncIterator[Finding]:
     try:
         report = await api.fetch_json("/config-deliveries", PodDeliveries, scoped=False)
     except RefusedError:
-        return  # The route requires an administrator, and older registries do not have it.
+        return  # The route requires an administrator.
     except click.ClickException as error:
         yield Finding("warning", subject, f"could not be checked: {error.message}")
         return
@@ -95,8 +95,8 @@ async def check_broken_configs(api: ApiClient) -> AsyncIterator[Finding]:
 
 
 def _is_expected(error: click.ClickException) -> bool:
-    """Return whether the user lacks permission, configurations are disabled, or the registry is too old."""
-    expected = {"unauthenticated", "forbidden", "not_supported", "not_found"}
+    """Return whether the user lacks permission or configurations are disabled."""
+    expected = {"unauthenticated", "forbidden", "not_supported"}
     return isinstance(error, RefusedError) and error.code in expected
 
 
@@ -104,8 +104,8 @@ async def check_rollouts(api: ApiClient) -> AsyncIterator[Finding]:
     try:
         page = await api.fetch_json("/config-rollouts", ConfigPage, scoped=False)
     except click.ClickException as error:
-        # Configurations can be disabled, and older registries do not have the route.
-        if not (isinstance(error, RefusedError) and error.code in {"not_supported", "not_found"}):
+        # Configurations can be disabled.
+        if not (isinstance(error, RefusedError) and error.code == "not_supported"):
             yield Finding("warning", "rollouts", f"could not be checked: {error.message}")
         return
     statuses = {config.source: config.rollout for config in page.configs if config.rollout is not None}

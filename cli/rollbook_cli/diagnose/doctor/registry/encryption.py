@@ -71,7 +71,7 @@ def _check_write_key(views: Mapping[int, ClusterView]) -> ClusterFinding | None:
     first_keys = {n: view.encryption.keys[0] if view.encryption else NO_KEY for n, view in views.items()}
     if len(set(first_keys.values())) > 1:
         keys = ", ".join(f"{key} on replica {n}" for n, key in sorted(first_keys.items()))
-        advice = "Restart every replica with the same keys file and a version that supports encryption."
+        advice = "Restart every replica with the same keys file."
         return "warning", subject, f"differs between the replicas: {keys}", advice
     for _, status in _list_statuses(views):
         if status.write_key != status.keys[0]:

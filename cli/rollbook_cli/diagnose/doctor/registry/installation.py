@@ -93,7 +93,7 @@ def check_snapshot_copy(failure: str) -> Iterator[ClusterFinding]:
 def check_notifications(failures: Mapping[int, str | None]) -> Iterator[ClusterFinding]:
     for ordinal, reason in sorted(failures.items()):
         if reason is None:
-            advice = "Check that the replica is running and has been upgraded."
+            advice = "Check that the replica is running."
             yield "unchecked", "notifications", f"could not be checked on replica {ordinal}", advice
         elif reason:
             advice = (
@@ -104,16 +104,14 @@ def check_notifications(failures: Mapping[int, str | None]) -> Iterator[ClusterF
 
 
 def check_connected_sidecars(replicas: Mapping[int, SidecarCounts | None]) -> Iterator[ClusterFinding]:
-    """Count the sidecars by version. An older sidecar is not a problem, so it causes no warning."""
+    """Count the sidecars by version. A sidecar lives as long as its pod, so differences are normal."""
     subject, reports = "connected sidecars", [report for report in replicas.values() if report is not None]
     versions = sum((Counter(report.versions) for report in reports), Counter[str]())
     parts = [f"{count} running {version}" for version, count in versions.most_common()]
     if unknown := sum(report.unknown_version for report in reports):
         parts.append(f"{unknown} without a known version")
-    if unidentified := sum(report.unidentified for report in reports):
-        parts.append(f"{format_count(unidentified, 'older client')} that may be a sidecar or an SDK")
     if parts:
         yield "ok", subject, ", ".join(parts), ""
     if silent := ", ".join(str(ordinal) for ordinal, report in sorted(replicas.items()) if report is None):
-        advice = "Check that they are running and have been upgraded."
+        advice = "Check that they are running."
         yield "warning", subject, f"could not be checked on these replicas: {silent}", advice

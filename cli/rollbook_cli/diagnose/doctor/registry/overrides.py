@@ -1,9 +1,7 @@
 """Finds overrides that can unexpectedly start or stop applying to a pod, for ``rollbook doctor``.
 
 Changing a pod's annotations can change its instance key. After the key changes, an override continues to
-apply only if it records the pod's UID. Older registries apply an override only while the instance's key
-matches the override's key. The check runs in the CLI so that it can inspect an older registry before an
-upgrade.
+apply only if it records the pod's UID.
 """
 
 from __future__ import annotations
@@ -13,7 +11,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.services.explain_and_events import format_override
@@ -54,9 +51,13 @@ async def _find_problems(api: ApiClient, overrides: list[OverrideListed]) -> Asy
         for each in found:
             if each.key not in instances:
                 current = find_current_keys(each, instances.values())
-                if problem := _explain_unlisted_key(each, current):
-                    yield _make_warning(each, problem, _advise_move(each, current))
-            elif each.present and each.pod == "":
+                if current and not each.pod and not _is_routine_update(each):
+                    problem = (
+                        "is not tied to the pod at this address, so it can start or stop applying when the "
+                        "pod's annotations change"
+                    )
+                    yield _make_warning(each, problem, _advise_move(each, current[0]))
+            elif each.present and not each.pod:
                 by_address.append(each)
         scope = {"namespace": namespace, "group": group}
         path = f"{service_url_path(service)}/pods"
@@ -70,35 +71,20 @@ async def _find_problems(api: ApiClient, overrides: list[OverrideListed]) -> Asy
                 yield _make_warning(each, problem, _advise_rewrite(each))
 
 
-def _explain_unlisted_key(override: OverrideListed, current_keys: list[str]) -> str:
-    key, values = parse_instance_key(override.key), override.override
-    if override.pod is None and key.owner:
-        return "matches no current instance key; even if it has no effect now, an upgrade can reactivate it"
+def _is_routine_update(override: OverrideListed) -> bool:
     # Nacos updates are stored under the application's key, even if the pod is listed under the operator's
     # key. This is normal, so report only the updates that stop traffic.
-    if values.reason == NACOS_OVERRIDE_REASON and values.enabled is not False and values.weight != 0:
-        return ""
-    if override.pod and override.present:
-        return "does not use its pod's current key, so it can stop applying if you roll back the registry"
-    if not override.pod and current_keys:
-        return (
-            "is not tied to the pod at this address, so it can start or stop applying when the pod's "
-            "annotations change"
-        )
-    return ""
+    values = override.override
+    return values.reason == NACOS_OVERRIDE_REASON and values.enabled is not False and values.weight != 0
 
 
-def _advise_move(override: OverrideListed, current_keys: list[str]) -> str:
+def _advise_move(override: OverrideListed, key: str) -> str:
     delete = format_delete_command(override)
-    if not current_keys and not override.pod:
-        return f"To keep these values for the pod, ignore this warning. Otherwise, run `{delete}`."
-    # The key is unknown if the application of a dual-stack pod has registered the pod's other address.
-    key = current_keys[0] if current_keys else "CURRENT_KEY"
     command = f"rollbook override set {format_override_arguments(override, key)}"
     return (
         f"To keep this override, run `{command}` with its values as options, such as --disabled. Then delete "
-        f"the old key, if it remains, with `{delete}`. To discard the override, run only the second command. "
-        "If a manifest defines the override, update the manifest too."
+        f"the previous key, if it remains, with `{delete}`. To discard the override, run only the second "
+        "command. If a manifest defines the override, update the manifest too."
     )
 
 

@@ -10,7 +10,6 @@ import click
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.net.http_client import make_scope_query, service_url_path
 from rollbook_cli.admin.namespaces import fetch_namespaces
-from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.diagnose.doctor.findings import MAX_LISTED, Finding, describe_silent_replicas
 from rollbook_common.api.failures import POD_PROBLEMS, Failure, FailureReport
 from rollbook_common.api.outages import OutageReport
@@ -21,17 +20,17 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 async def check_outages(api: ApiClient) -> AsyncIterator[Finding]:
     """Report outages as warnings, because the exit status says whether the registry itself is usable."""
     try:
         report = await api.fetch_json("/outages", OutageReport, scoped=False)
-        failing = await _fetch_failures(api)
+        failing = await api.fetch_json("/failures", FailureReport, scoped=False)
         leads = {each.key: await _fetch_leads(api, each) for each in failing.failures[:MAX_LISTED]}
     except click.ClickException as error:
-        if not (isinstance(error, RefusedError) and error.code == "not_found"):  # an older registry
-            yield Finding("warning", "services", f"could not be checked: {error.message}")
+        yield Finding("warning", "services", f"could not be checked: {error.message}")
         return
     for outage in report.outages[:MAX_LISTED]:
         service = shlex.join([outage.service, "--namespace", outage.namespace, "--group", outage.group])
@@ -68,15 +67,6 @@ async def _check_shared_networks(api: ApiClient, listed: list[str]) -> AsyncIter
         if ids := [id_ for id_, title in titles.items() if title.casefold() == name.casefold()]:
             advice += f" {name} is a title, so use the ID {' or '.join(ids)} instead."
         yield Finding("warning", "shared networks", f"namespace {name} does not exist and is unused", advice)
-
-
-async def _fetch_failures(api: ApiClient) -> FailureReport:
-    try:
-        return await api.fetch_json("/failures", FailureReport, scoped=False)
-    except RefusedError as error:
-        if error.code != "not_found":  # Older registries do not have this route.
-            raise
-        return FailureReport()
 
 
 async def _fetch_leads(api: ApiClient, failure: Failure) -> str:

@@ -310,7 +310,6 @@ def _describe_client(reported: ConfigClientState, replica: int, current_md5: str
         reason=reported.reason if state == reported.state else "",
         id=reported.id,
         may_be_unread=reported.may_be_unread,
-        hides_parse_errors=reported.hides_parse_errors,
         is_new=reported.is_new,
         check_time=reported.check_time,
         silent_for=reported.silent_for,

@@ -46,7 +46,6 @@ def read_description(header: str, identity: ClientIdentity, now: float) -> Clien
         checks=fields.get("checks") != "false",
         check_time=_read_seconds(fields.get("check_time", "")),
         ip=fields.get("ip", "")[:_MAX_ADDRESS_LENGTH],
-        is_older_sdk=fields.get("parse_errors") != "true" and "reloads" not in fields,
     )
     version = fields.get("version", "")
     return ClientDescription(
@@ -60,18 +59,16 @@ def read_description(header: str, identity: ClientIdentity, now: float) -> Clien
 
 def count_sidecars(clients: Iterable[ClientDescription]) -> SidecarCounts:
     versions: Counter[str] = Counter()
-    sidecars = unidentified = 0
+    sidecars = 0
     for client in clients:
         if client.process.reloads is not None:  # Only sidecars send this field.
             sidecars += 1
             versions[client.version] += 1
-        elif client.process.is_older_sdk:
-            unidentified += 1
     # Clients choose their versions, so the number of distinct versions must be limited.
     del versions[""]
     common = dict(versions.most_common(_MAX_COUNTED_VERSIONS))
     unknown = sidecars - sum(common.values())
-    return SidecarCounts(versions=common, unknown_version=unknown, unidentified=unidentified)
+    return SidecarCounts(versions=common, unknown_version=unknown)
 
 
 def _read_seconds(text: str) -> float:
