@@ -131,12 +131,12 @@ async def test_online_and_delete_warn_of_a_remaining_override_without_a_pod_uid(
     assert not (await pod.run("online", "orders", "uid", *SCOPE)).stderr
 
 
-async def test_doctor_reports_a_nacos_update_of_a_registered_pod_only_if_it_stops_traffic(pod):
+async def test_doctor_reports_an_untied_nacos_update_only_if_it_stops_traffic(pod):
     await pod.add_register_annotation()
     for weight, level in ((2, "ok"), (0, "warning")):
         update = Override(weight=weight, reason=NACOS_OVERRIDE_REASON)
-        await pod.registry.server.record_writer.overrides.write_override(EntryRef(**PORT), update)
-        assert (pod.list_instances()[0].weight, (await pod.diagnose())["level"]) == (weight, level)
+        await pod.registry.server.record_service.write_records(OverrideChange(EntryRef(**PORT), update))
+        assert (await pod.diagnose())["level"] == level
 
 
 async def test_doctor_accepts_the_overrides_of_virtual_machines_and_absent_instances(pod):

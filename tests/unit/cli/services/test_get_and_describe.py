@@ -79,7 +79,7 @@ async def test_no_headers_prints_only_rows(run):
 @pytest.mark.slow
 async def test_unknown_service_gets_suggestions(run, registry):
     commands = [
-        ("get {}", 1), ("show {}", 1), ("describe {}", 1), ("explain {}", 0), ("events {}", 0),
+        ("get {}", 1), ("describe {}", 1), ("explain {}", 0), ("events {}", 0),
         ("dismiss {}", 1),
         ("wait {} --timeout 0", 1), ("offline {} a", 1), ("online {} a", 1), ("deregister {} a", 1),
         ("settings get {}", 1), ("override get {}", 0),

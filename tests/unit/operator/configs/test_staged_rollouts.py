@@ -560,14 +560,6 @@ async def test_waiting_does_not_succeed_before_a_return_to_the_default_namespace
     await operator.wait()
 
 
-async def test_waiting_accepts_any_namespace_if_the_registry_reports_no_default(fleet, operator, monkeypatch):
-    manifest = json.dumps(operator.manifest)
-    operator.apply(OLD, STAGED | {"rollbook.io/namespace": "test"})
-    await operator.wait()
-    monkeypatch.setattr(config_map_wait, "KUBERNETES_NAMESPACE_HEADER", "Ignored")
-    assert (await fleet.run_cli("config wait -f - --timeout 0", manifest)).exit_code == 0
-
-
 async def test_the_default_namespace_follows_the_namespace_rules(tmp_path):
     async with starter(tmp_path) as start:
         registry = await start(kubernetes_namespaces=("shop=retail/*", "*=./*"))

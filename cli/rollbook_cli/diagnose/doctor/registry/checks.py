@@ -7,7 +7,6 @@ from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Final
 
 import click
-import msgspec
 
 from rollbook_cli.diagnose.doctor.findings import Finding
 from rollbook_cli.diagnose.doctor.registry.access import check_identity, check_rejections
@@ -106,8 +105,7 @@ async def _check_installation(api: ApiClient) -> tuple[InstallationReport, list[
         finding = Finding("unchecked", "security", f"could not be checked: {error.message}", advice)
         return InstallationReport(security=[]), [finding]
     found = [] if report.etcd is None else [check_etcd_quorum(report.etcd)]
-    if report.backups is not msgspec.UNSET:
-        found.append(check_backups(report.backups, time.time()))
+    found.append(check_backups(report.backups, time.time()))
     found += check_config_space(report.config_bytes, report.max_config_bytes)
     found += check_snapshot_copy(report.snapshot_copy_failure)
     found += check_notifications(report.notification_failures)
