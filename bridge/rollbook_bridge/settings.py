@@ -42,7 +42,7 @@ class BridgeSettings:
         0,
         "Port of the registry's HTTP API. With 0, the bridge uses the port in --registry if it serves HTTP, "
         "and 8848 otherwise. Before it copies configurations, the bridge verifies that both ports belong "
-        "to the same installation, unless the registry is too old to support this check.",
+        "to the same installation.",
         minimum=0,
         maximum=MAX_PORT,
     )

@@ -151,14 +151,14 @@ class RegistryClient(HttpClient):
             raise
 
     async def is_operator_connected(self) -> bool:
-        return bool((await self.get("/disagreements", DriftReport)).operator_connected)
+        return bool((await self.get("/drift", DriftReport)).operator_connected)
 
     async def read_records(self) -> RegistryRecords:
         """Read all persistent instances and service settings.
 
         Fields that custom resources cannot set are cleared, so that they do not show up as differences.
         """
-        found = await self.get("/definitions", PersistentInstanceList)
+        found = await self.get("/persistent-instances", PersistentInstanceList)
         definitions = [msgspec.structs.replace(definition, made_by="") for definition in found.definitions]
         settings = await self.get("/settings", AllSettings)
         if self._verify_claim is not None:
@@ -175,7 +175,7 @@ class RegistryClient(HttpClient):
 
     async def read_silent_pods(self) -> dict[str, float]:
         """Return the seconds without sidecar heartbeats for each affected ready pod, keyed by pod UID."""
-        found = await self.get("/disagreements", DriftReport)
+        found = await self.get("/drift", DriftReport)
         return {pod.owner: pod.seconds for pod in found.disagreements if pod.kind == "silent"}
 
     async def read_nacos_clients(self) -> NacosClientReport:
@@ -269,13 +269,8 @@ class RegistryClient(HttpClient):
             raise
 
     async def read_rollouts(self) -> dict[ConfigKey, ConfigInfo]:
-        """List the configurations that have an unfinished rollout. An older registry has none."""
-        try:
-            page = await self.get("/config-rollouts", ConfigPage)
-        except Problem as problem:
-            if problem.code == "not_found":
-                return {}
-            raise
+        """List the configurations that have an unfinished rollout."""
+        page = await self.get("/config-rollouts", ConfigPage)
         return {ConfigKey(c.namespace, c.group, c.data_id): c for c in page.configs}
 
     async def read_clients(self, key: ConfigKey) -> ConfigClients:

@@ -19,7 +19,6 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._old_names import add_released_modules
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, Instance, ServiceCount
 from rollbook.model.balancing_settings import Balancing
@@ -67,12 +66,7 @@ _LAZY_EXPORTS: Final = {
 }
 
 
-_RELEASED_MODULES: Final = add_released_modules()
-
-
 def __getattr__(name: str) -> Any:
-    if name in _RELEASED_MODULES:
-        return _RELEASED_MODULES[name]
     if name not in _LAZY_EXPORTS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     # Importing asyncio and ssl takes tens of milliseconds, and the data model needs neither.

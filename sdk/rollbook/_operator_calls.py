@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 class OperatorCalls:
     """The methods of :class:`rollbook.Client` that applications do not need.
 
-    ``Client`` inherits these methods because they were released as part of it. This class has no state of its
+    They are in a base class to keep them apart from the API for applications. This class has no state of its
     own: the client provides the session and implements the abstract methods.
     """
 

@@ -24,12 +24,10 @@ import contextlib
 import logging
 import random
 import secrets
-import sys
 import time
 from typing import TYPE_CHECKING, Self
 
 from rollbook import balance, events, patterns, protocol, timeouts
-from rollbook._old_names import ReleasedModule
 from rollbook._operator_calls import OperatorCalls
 from rollbook._session.config_event_routing import ConfigTable
 from rollbook._session.connection import RegistryConnection
@@ -63,8 +61,6 @@ if TYPE_CHECKING:
     from rollbook.subscription import Matching, Subscription
 
 log = logging.getLogger("rollbook.client")
-
-sys.modules[__name__].__class__ = ReleasedModule
 
 
 class Client(OperatorCalls):

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, get_args, get_type_hints
 
 import msgspec
 
-from rollbook._older_server_errors import infer_problem_fields
 from rollbook.phrases import Phrase, gettext_noop
 
 if TYPE_CHECKING:
@@ -162,7 +161,6 @@ class Problem(Exception):  # noqa: N818  # named after the term in RFC 9457
         )
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # The optional fields are passed as state, so that older versions can load the pickle too.
         state = {name: getattr(self, name) for name in ("setting", "limit", "subject", "_field_position")}
         return (_restore_problem, (self.code, self.detail, self.field, self.accepted), state)
 
@@ -176,10 +174,7 @@ def _restore_problem(code: str, detail: str, field: str, accepted: str) -> Probl
 
 def problem_from_details(details: ProblemDetails) -> Problem:
     """Convert an error from its wire format to an exception."""
-    arguments = {name: getattr(details, name) for name in _ARGUMENTS}
-    if not (details.setting or details.subject) and details.limit is None:
-        arguments |= infer_problem_fields(details.code, details.detail, details.accepted)
-    return Problem(**arguments)
+    return Problem(**{name: getattr(details, name) for name in _ARGUMENTS})
 
 
 def copy_problem(problem: Problem) -> Problem:
@@ -190,10 +185,7 @@ def copy_problem(problem: Problem) -> Problem:
 def over_limit(
     detail: str, setting: str, limit: float, *, code: str = "limit_reached", field: str = ""
 ) -> Problem:
-    """Build the error for a request that exceeds the limit that the flag ``setting`` configures.
-
-    Older bridges search the message for ``(--max-`` and ``at most N NOUN (--max-...)``, so keep those forms.
-    """
+    """Build the error for a request that exceeds the limit that the flag ``setting`` configures."""
     bound = int(limit) if math.isfinite(limit) else None
     return Problem(code, f"{detail} ({setting})", field=field, setting=setting, limit=bound)
 

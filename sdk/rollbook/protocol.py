@@ -43,10 +43,7 @@ JSON_SUBPROTOCOL: Final = "rollbook.v1.json"
 SUBPROTOCOLS: Final = (MSGPACK_SUBPROTOCOL, JSON_SUBPROTOCOL)
 
 FOLLOWS_SPLITS_HEADER: Final = "X-Rollbook-Follows-Splits"
-"""Announces in the handshake, as ``true`` or ``false``, whether the client applies traffic splits.
-
-It is a header because older registries reject unknown fields in messages.
-"""
+"""Announces in the handshake, as ``true`` or ``false``, whether the client applies traffic splits."""
 
 BOOT_HEADER: Final = "X-Rollbook-Boot"
 """Carries the replica's boot ID in the handshake response, so that a client can verify an HTTP port.
@@ -133,7 +130,7 @@ class Beat(Frame, frozen=True, kw_only=True):
             ``leaseended``.
         down: Entries whose application is unhealthy.
         entries: Entries to register if the registry does not have them. No confirmation is sent.
-        failure: Why the health check of the ``down`` entries failed. It requires ``accepts_failures``.
+        failure: Why the health check of the ``down`` entries failed.
     """
 
     term: int
@@ -224,7 +221,7 @@ class Barrier(Frame, frozen=True, kw_only=True):
         services: Services as (namespace, group, service) tuples.
         timeout: Seconds to wait before the registry responds with ``complete: false``.
         pod: UID of a pod whose application registers itself. The barrier also covers those instances. Only
-            the operator and sidecars set this field, and older registries reject it.
+            the operator and sidecars set this field.
         pod_state: State that those instances must be in. If they are not, the registry responds immediately
             with ``complete: false`` and their actual state.
     """
@@ -237,7 +234,7 @@ class Barrier(Frame, frozen=True, kw_only=True):
 
 
 class Find(Frame, frozen=True, kw_only=True):
-    """Looks up the exact names of up to 512 services, ignoring case. Older registries reject this message.
+    """Looks up the exact names of up to 512 services, ignoring case.
 
     The ``done`` response lists the services that exist and that the client can read. During initial sync, it
     has ``complete: false``. Its ``parents`` are the requested names below which DNS has such a service,
@@ -346,7 +343,7 @@ class PodHealth(
 class PodStatus(Frame, frozen=True, kw_only=True):
     """Sent by the operator when the health of pods changes, and for all pods on each new connection.
 
-    There is no response on success. The message requires ``accepts_pod_status``.
+    There is no response on success.
     """
 
     id: int
@@ -447,11 +444,13 @@ class Attached(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
         beat_interval: Seconds between heartbeats.
         unhealthy_after: Seconds without a heartbeat before entries are marked unhealthy.
         remove_after: Seconds without a heartbeat before entries are removed.
-        accepts_nodes: Whether ``Entry.kubernetes`` may include the pod's node. A registry that does not set
-            this flag matches the whole string against its namespace rules.
-        accepts_failures: Whether heartbeats may include ``failure``, which older registries reject.
-        accepts_pod_status: Whether the operator may send ``podstatus``, which older registries reject.
-        accepts_pod_details: Whether ``podstatus`` may include ``details``, which older registries reject.
+        accepts_nodes: Whether ``Entry.kubernetes`` may include the pod's node.
+        accepts_failures: Whether heartbeats may include ``failure``.
+        accepts_pod_status: Whether the operator may send ``podstatus``.
+        accepts_pod_details: Whether ``podstatus`` may include ``details``.
+
+    The four ``accepts_`` fields are always true, so a client can ignore them. The registry must still send
+    them, because version 1 of the protocol lets a client withhold that data when a field is missing.
     """
 
     boot: str

@@ -11,7 +11,6 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from rollbook import balance
-from rollbook._old_names import resolve_alias
 from rollbook._waiters_and_coalescing import ChangeCoalescer
 from rollbook.errors import Problem, copy_problem
 from rollbook.filters import NO_FILTER, InstanceFilter, parse_cluster_names
@@ -170,17 +169,10 @@ class Subscription:
     service. While the client is disconnected, the last known list remains available.
     """
 
-    def __init__(
-        self,
-        view: ServiceView,
-        state: SubscriptionState,
-        context: Surroundings | None = None,
-        *,
-        around: Surroundings | None = None,  # Alias for backward compatibility.
-    ) -> None:
+    def __init__(self, view: ServiceView, state: SubscriptionState, context: Surroundings) -> None:
         self._view = view
         self._subscription_state = state
-        self._surroundings: Surroundings = resolve_alias("context", context, "around", around)
+        self._surroundings = context
         self._default_selection = self._make_selection(NO_FILTER, None)
 
     @property

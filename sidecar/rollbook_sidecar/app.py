@@ -247,9 +247,6 @@ class Sidecar:
         server = await listeners.serve_hooks(
             hook_api,
             host=settings.hooks_address,
-            # Older webhooks injected a drain guard container that listens on the same port. If the image tag
-            # has been updated, the sidecar in such a pod can restart with this version.
-            is_shared=settings.nacos_client,
             port=settings.hooks_port,
             allowed_hosts=settings.allowed_hosts,
         )

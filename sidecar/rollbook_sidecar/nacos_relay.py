@@ -12,7 +12,6 @@ import errno
 import functools
 import random
 import time
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
 
@@ -44,10 +43,6 @@ TOKEN_CHECK_INTERVAL: Final = 5.0
 """Seconds between checks for a renewed token. The kubelet renews a token minutes before it expires."""
 
 _TLS_HANDSHAKE_START: Final = b"\x16\x03"
-
-_OLD_REGISTRY: Final = (
-    "the registry is too old to accept relayed Nacos connections; upgrade it to the version of this sidecar"
-)
 
 
 class NacosRelay:
@@ -134,7 +129,7 @@ class NacosRelay:
                 async with asyncio.timeout(timeouts.CONNECT_TIMEOUT):
                     registry = await self._connect(subprotocol, authorization)
             except (OSError, ValueError) as error:
-                reason = _explain_failure(error)
+                reason = f"cannot connect to the registry: {str(error) or 'it did not respond in time'}"
                 self._log_failure(reason)
                 self._startup.note_interruption()
                 if subprotocol == relay.HTTP_SUBPROTOCOL:
@@ -235,12 +230,6 @@ async def _copy_to_application(
             writer.write(data)
             with contextlib.suppress(OSError):
                 await writer.drain()
-
-
-def _explain_failure(error: Exception) -> str:
-    if isinstance(error, websocket.WebSocketError) and error.status == HTTPStatus.NOT_FOUND:
-        return _OLD_REGISTRY
-    return f"cannot connect to the registry: {str(error) or 'it did not respond in time'}"
 
 
 async def _respond_unavailable(

@@ -104,7 +104,7 @@ class Shop:
     def doctor(self):
         """Return the findings of `rollbook doctor --cluster` about the trusted CAs."""
         ip = self.release.json("get", "service", "rollbook")["spec"]["clusterIP"]
-        command = [sys.executable, "-m", "rollbook.cli", "doctor", f"--at=https://{ip}:8848", "-o", "json"]
+        command = [sys.executable, "-m", "rollbook_cli", "doctor", f"--at=https://{ip}:8848", "-o", "json"]
         command += ["--cluster", f"--kubeconfig={self.cluster.kubeconfig}"]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         return [each for each in json.loads(done.stdout) if each["subject"] == "trusted CAs"]

@@ -277,7 +277,7 @@ def test_a_client_whose_user_exists_keeps_working_when_logins_become_required(
 def test_the_printed_rules_leave_a_running_environment_where_it_is(cluster, helm, release, files, namespace):
     def run_doctor():
         address = f"--at=http://{InstalledRegistry(release).address}"
-        command = [sys.executable, "-m", "rollbook.cli", "doctor", address, "--cluster"]
+        command = [sys.executable, "-m", "rollbook_cli", "doctor", address, "--cluster"]
         return run([*command, f"--kubeconfig={cluster.kubeconfig}"], check=False).stdout
 
     with installed(helm, SHARED):

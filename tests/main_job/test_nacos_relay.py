@@ -305,13 +305,6 @@ async def test_instances_expire_if_both_the_sidecar_and_the_operator_are_down(sc
     await until(lambda: not scene.instances())
 
 
-async def test_a_sidecar_starts_beside_the_drain_guard_of_an_older_webhook(scene):
-    with socket.create_server((POD_IP, 0), reuse_port=True) as guard:
-        hooks = {"HOOKS_PORT": str(guard.getsockname()[1]), "HOOKS_HOST": POD_IP, "DRAIN_SECRET": "secret"}
-        await scene.start(variables=hooks | {"NACOS_CLIENT": "true"})
-        assert await register(await scene.connect()) == 0
-
-
 async def test_application_deregisters_what_it_registered_before_the_sidecar_restarted(scene):
     await scene.start()
     await register(await scene.connect())
@@ -562,13 +555,13 @@ async def test_relay_makes_one_attempt_for_each_attempt_of_the_application(scene
     assert sum(line.startswith(b"GET /relay ") for line in attempts) == 3
 
 
-async def test_older_registry_and_a_client_with_tls_are_explained(scene, launcher):
-    async with TestServer(web.Application()) as older:
-        sidecar = await launcher.sidecar_at(f"127.0.0.1:{older.port}", NACOS_PORT=str(scene.port))
+async def test_a_server_without_a_relay_and_a_client_with_tls_are_explained(scene, launcher):
+    async with TestServer(web.Application()) as server:
+        sidecar = await launcher.sidecar_at(f"127.0.0.1:{server.port}", NACOS_PORT=str(scene.port))
         await sidecar.wait_for_log_event("serving")
         status, text = await scene.http("GET", "/nacos/v1/ns/service/list")
-        assert (status, "upgrade it to the version of this sidecar" in text) == (503, True)
-        assert "upgrade" in (await sidecar.wait_for_log_event("nacos_relay_failed"))["reason"]
+        assert (status, "404" in text) == (503, True)
+        assert "404" in (await sidecar.wait_for_log_event("nacos_relay_failed"))["reason"]
         await sidecar.end()
     await scene.start(as_process=True)
     with pytest.raises(OSError):  # the type depends on how far the handshake gets

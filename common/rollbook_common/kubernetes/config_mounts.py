@@ -16,9 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 SIDECAR_CONTAINER: Final = "rollbook-sidecar"
-GUARD_CONTAINER: Final = "rollbook-drain-guard"
-"""A container that older webhooks added to the pods of Nacos clients, some of which may still be running."""
-INJECTED_CONTAINERS: Final = frozenset({SIDECAR_CONTAINER, GUARD_CONTAINER})
 
 NOT_INJECTED: Final = "no sidecar delivers the files"
 
@@ -31,7 +28,6 @@ def find_missing_configs(pod: Mapping[str, Any]) -> str:
     if not requested or not is_active(pod):
         return ""
     containers = {c.get("name"): c for kind in ("containers", "initContainers") for c in spec.get(kind) or []}
-    containers.pop(GUARD_CONTAINER, None)
     sidecar = containers.pop(SIDECAR_CONTAINER, {})
     env = {item["name"]: item.get("value", "") for item in sidecar.get("env") or []}
     if "ROLLBOOK_DRAIN_SECRET" not in env:

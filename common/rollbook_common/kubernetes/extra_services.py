@@ -1,8 +1,4 @@
-"""Parses the ``services.rollbook.io/<name>`` annotations, each of which adds a pod to one more service.
-
-The annotations have their own prefix because older webhooks and operators reject a pod with an unknown
-``rollbook.io/`` annotation. They ignore this prefix, so the pod stays in its main service after a rollback.
-"""
+"""Parses the ``services.rollbook.io/<name>`` annotations, each of which adds a pod to one more service."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ def choose_pod_namespace(pod: Mapping[str, Any], rules: NamespaceRules) -> str:
     if variables.get("ROLLBOOK_SERVICE"):
         return variables.get("ROLLBOOK_NAMESPACE") or DEFAULT_NAMESPACE
     if "ROLLBOOK_DRAIN_SECRET" in variables:
-        # The webhook has injected this sidecar. An older webhook omits the variable for `public`.
+        # The webhook has injected this sidecar. It may have omitted the variable for `public`.
         return variables.get("ROLLBOOK_HOME_NAMESPACE") or annotated or DEFAULT_NAMESPACE
     recorded = read_namespace_annotation(pod, STARTED_IN)
     return recorded or annotated or rules.default_registry_namespace(metadata["namespace"])

@@ -5,9 +5,8 @@ instances that are registered there. A draining sidecar can publish a report too
 reports determine which addresses belong to the pod.
 
 A report is stored as an entry in a reserved service, so it is replicated, saved, and expired with its lease
-like any other entry. An older registry treats it as a disabled instance in a hidden namespace. The pod's UID
-is stored in ``cluster`` rather than ``owner``, because the registry removes all entries that a terminating
-pod owns, and the report must survive the termination.
+like any other entry. The pod's UID is stored in ``cluster`` rather than ``owner``, because the registry
+removes all entries that a terminating pod owns, and the report must survive the termination.
 """
 
 from __future__ import annotations

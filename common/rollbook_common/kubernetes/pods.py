@@ -17,8 +17,7 @@ REGISTERED_CONDITION: Final = "rollbook.io/registered"
 NOT_LISTED_KEY: Final = "rollbook.io/not-listed"
 """Metadata key that marks the operator's entry for a pod as excluded from all services.
 
-The value is the reason for the exclusion. Registries from the first release do not recognize the key and show
-the entry as disabled. Annotations cannot set the key, because it contains a slash.
+The value is the reason for the exclusion. Annotations cannot set the key, because it contains a slash.
 """
 
 FROM_ZONE_KEY: Final = "rollbook.io/cluster-from-zone"

@@ -2,9 +2,6 @@
 
 The operator keeps the trusted CAs in a ConfigMap, and copies them into an annotation of every pod that names
 that ConfigMap. The kubelet projects the annotation into a file, which the sidecar rereads before it connects.
-
-The annotations have their own prefix, because older operators reject a pod that has an unknown
-``rollbook.io/`` annotation.
 """
 
 from __future__ import annotations

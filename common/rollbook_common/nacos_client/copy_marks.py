@@ -6,7 +6,8 @@ never saves the instance ID, so **the ID decides whether an instance is a copy**
 also has a metadata key that announces such an ID. An instance that has this key but an ordinary ID has
 inherited an edit.
 
-The copies of nacos-sync and of older bridges have only the origin in their metadata.
+A copy can also have only the origin in its metadata. This is true of the copies of nacos-sync, and of a copy
+that has no room for the key on a server that replaces IDs.
 """
 
 from __future__ import annotations

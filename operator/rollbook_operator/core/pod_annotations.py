@@ -45,7 +45,7 @@ METADATA_PREFIX: Final = "metadata.rollbook.io/"
 MANAGED_LABEL: Final = "rollbook.io/managed"
 """Label that the webhook adds to pods that use Rollbook, because watches cannot filter by annotation."""
 NACOS_POD_LABEL: Final = "rollbook.io/nacos-pod"
-"""Label for the pods of Nacos clients. The NetworkPolicy of older charts selects it."""
+"""Label for the pods of Nacos clients."""
 
 NO_SIDECAR: Final = "status.rollbook.io/no-sidecar"
 """Annotation in which the webhook records why it did not inject a sidecar."""

@@ -13,7 +13,7 @@ import msgspec
 
 from rollbook.protocol import PodDetails, PodHealth, PodProblem
 from rollbook_common.api.failures import CANNOT_START, CRASHED, NOT_READY
-from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_common.kubernetes.pod_owners import find_workload
@@ -91,7 +91,7 @@ def read_pod_details(pod: _Object, default_namespace: str, created_at: float = 0
     containers = [
         each
         for each in (*spec["containers"], *(spec.get("initContainers") or ()))
-        if each.get("name") not in INJECTED_CONTAINERS and not is_mesh_proxy(each)
+        if each.get("name") != SIDECAR_CONTAINER and not is_mesh_proxy(each)
     ]
     status, names = pod.get("status") or {}, {each.get("name") for each in containers}
     everything = [*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ())]

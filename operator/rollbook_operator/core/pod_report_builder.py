@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.pod_namespace import read_sidecar_environment
 from rollbook_common.kubernetes.pod_report_format import (
@@ -80,7 +80,7 @@ def _is_application_ready(pod: Mapping[str, Any]) -> bool:
     """
     spec, status = pod["spec"], pod.get("status") or {}
     sidecars = [c for c in spec.get("initContainers") or [] if c.get("restartPolicy") == "Always"]
-    required = {container["name"] for container in (*spec["containers"], *sidecars)} - INJECTED_CONTAINERS
+    required = {container["name"] for container in (*spec["containers"], *sidecars)} - {SIDECAR_CONTAINER}
     statuses = [*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ())]
     return are_other_gates_open(pod) and required <= {each["name"] for each in statuses if each.get("ready")}
 

@@ -3,28 +3,28 @@
 from __future__ import annotations
 
 import re
-from decimal import Decimal
 from typing import TYPE_CHECKING, Final
+
+from kubernetes import utils
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from decimal import Decimal
 
-_QUANTITY_PATTERN: Final = re.compile(r"(?P<number>\d+(?:\.\d*)?(?:[eE][+-]?\d+)?)(?P<suffix>[A-Za-z]*)")
-
-_UNIT_FACTORS: Final = {
-    **{
-        suffix: Decimal(1000) ** n
-        for n, suffix in enumerate(("n", "u", "m", "", "k", "M", "G", "T", "P", "E"), -3)
-    },
-    **{f"{suffix}i": Decimal(1024) ** n for n, suffix in enumerate("KMGTPE", 1)},
-}
+_ACCEPTED_FORM: Final = re.compile(r"\+?[0-9.]+([eE][+-]?[0-9]{1,3}|[KMGTPE]i|[numkMGTPE])?")
+"""The library also accepts values that the API server rejects in a resource, such as NaN, -1, and 1K."""
 
 
 def parse_quantity(quantity: object) -> Decimal | None:
     """Parse a Kubernetes quantity such as ``500m`` or ``64Mi``. Return ``None`` if it is invalid."""
-    found = _QUANTITY_PATTERN.fullmatch(str(quantity))
-    factor = _UNIT_FACTORS.get(found["suffix"]) if found else None
-    return Decimal(found["number"]) * factor if found and factor is not None else None
+    text = str(quantity)
+    if not _ACCEPTED_FORM.fullmatch(text):
+        return None
+    try:
+        value: Decimal = utils.parse_quantity(text)
+    except ValueError:
+        return None
+    return value
 
 
 def requests_within_limits(quantities: Mapping[tuple[str, str], object]) -> bool:

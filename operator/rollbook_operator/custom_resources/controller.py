@@ -483,10 +483,6 @@ class ResourceController:
         except KubeError as error:
             if error.status in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
                 return  # The resource was deleted or recreated in the meantime.
-            if status.pop(conditions.OWNER_FIELD, None):
-                # The CRD may be too old to have this field (see core/older_status.py).
-                await self._write_status(update, status)
-                return
             if error.status in REJECTED_STATUSES:
                 log.warning("status_not_written", kind=kind.manifest_kind, name=str(name), error=str(error))
                 return

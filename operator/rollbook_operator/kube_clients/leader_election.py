@@ -43,7 +43,7 @@ CLAIM_ANNOTATION: Final = "rollbook.io/cluster"
 """Lease annotation that names the claim on the registry that this cluster may replace (cluster_claim.py)."""
 
 NO_CLAIM: Final = "none"
-"""Represents a registry without a claim. It is the default for a Lease that an older operator created."""
+"""Represents a registry without a claim. It is the default for a Lease without the annotation."""
 
 
 class OperatorSuperseded(Exception):  # noqa: N818  # describes an outcome rather than a fault

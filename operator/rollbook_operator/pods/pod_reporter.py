@@ -212,16 +212,12 @@ class NacosPodReporter:
 
     async def _check_gate(self, uid: str, known: _ReportedPod) -> None:
         try:
-            # An older registry rejects this request with an error that lacks the request ID, so the call
-            # would wait forever without a local timeout.
-            async with self._barrier_slots, asyncio.timeout(BARRIER_TIMEOUT + 1):
+            async with self._barrier_slots:
                 done = await self._client.pod_barrier(
                     uid, InstancesState.SERVING.value, timeout=BARRIER_TIMEOUT
                 )
-        except (Problem, TimeoutError) as error:
-            log.warning(
-                "gate_not_opened", pod=f"{known.namespace}/{known.name}", error=str(error) or repr(error)
-            )
+        except Problem as problem:
+            log.warning("gate_not_opened", pod=f"{known.namespace}/{known.name}", error=problem.detail)
             return
         if known.gate_since is None:
             return  # the pod has changed in the meantime

@@ -12,7 +12,6 @@ import logging
 import math
 from typing import TYPE_CHECKING, Final
 
-from rollbook._old_names import resolve_alias
 from rollbook.balance.random_choice import WeightedRandom
 from rollbook.balance.retries import RetryPicker
 from rollbook.balance.strategies import DEFAULT_STRATEGY, strategy
@@ -49,7 +48,7 @@ class Balancer:
     """Picks instances from a service's instance list, or from a filtered subset of it.
 
     Args:
-        context: Required dependencies, which are passed to the strategy.
+        context: The dependencies that are passed to the strategy.
         settings: The caller's settings, which take precedence over the service settings.
         defaults: Settings that apply when neither the caller nor the service specifies a value.
         strategy: Custom strategy object, which takes precedence over any strategy selected by name.
@@ -68,19 +67,14 @@ class Balancer:
 
     def __init__(
         self,
-        context: Surroundings | None = None,
+        context: Surroundings,
         settings: Balancing | None = None,
         *,
         defaults: Balancing | None = None,
         strategy: Strategy | None = None,
-        # Aliases for backward compatibility.
-        around: Surroundings | None = None,
-        wanted: Balancing | None = None,
-        usual: Balancing | None = None,
     ) -> None:
-        context = resolve_alias("context", context, "around", around)
-        settings = resolve_alias("settings", settings, "wanted", wanted, DEFAULT_BALANCING)
-        defaults = resolve_alias("defaults", defaults, "usual", usual, DEFAULT_BALANCING)
+        settings = settings or DEFAULT_BALANCING
+        defaults = defaults or DEFAULT_BALANCING
         self._surroundings = context
         self._caller_balancing = settings
         self._default_balancing = defaults
@@ -117,8 +111,6 @@ class Balancer:
         if now.slow_start != before.slow_start:
             self._slow_start = SlowStart(now.slow_start or 0.0)
         self._seen_instances = None
-
-    lay_down = apply_service_settings  # Alias for backward compatibility.
 
     def pick(
         self,

@@ -10,7 +10,6 @@ import functools
 import importlib
 from typing import TYPE_CHECKING, Final, Protocol
 
-from rollbook._old_names import accept_around, resolve_alias
 from rollbook.balance.consistent_hash import ConsistentHash
 from rollbook.balance.feedback import Feedback
 from rollbook.balance.least_connections import LeastConnections
@@ -83,40 +82,31 @@ class Surroundings:
 
 
 STRATEGIES: Final[dict[str, Callable[[Surroundings], Strategy]]] = {
-    "smooth-weighted-round-robin": accept_around(lambda context: SmoothWeightedRoundRobin(context.rng)),
-    "round-robin": accept_around(lambda context: RoundRobin(context.rng)),
-    "random": accept_around(lambda context: Random(context.rng)),
-    "weighted-random": accept_around(lambda context: WeightedRandom(context.rng)),
-    "least-connections": accept_around(lambda context: LeastConnections(context.feedback, context.rng)),
-    "response-time": accept_around(
-        lambda context: ResponseTime(context.feedback, context.rng, context.clock)
-    ),
-    "power-of-two-choices": accept_around(lambda context: PowerOfTwoChoices(context.feedback, context.rng)),
-    "consistent-hash": accept_around(lambda context: ConsistentHash(context.feedback, context.rng)),
+    "smooth-weighted-round-robin": lambda context: SmoothWeightedRoundRobin(context.rng),
+    "round-robin": lambda context: RoundRobin(context.rng),
+    "random": lambda context: Random(context.rng),
+    "weighted-random": lambda context: WeightedRandom(context.rng),
+    "least-connections": lambda context: LeastConnections(context.feedback, context.rng),
+    "response-time": lambda context: ResponseTime(context.feedback, context.rng, context.clock),
+    "power-of-two-choices": lambda context: PowerOfTwoChoices(context.feedback, context.rng),
+    "consistent-hash": lambda context: ConsistentHash(context.feedback, context.rng),
 }
 """Factories for the built-in strategies, with the default strategy first."""
 
 DEFAULT_STRATEGY: Final = "smooth-weighted-round-robin"
 
 
-def strategy(
-    name: str,
-    context: Surroundings | None = None,
-    field: str = "strategy",
-    *,
-    around: Surroundings | None = None,  # Alias for backward compatibility.
-) -> Strategy:
+def strategy(name: str, context: Surroundings, field: str = "strategy") -> Strategy:
     """Create a strategy by name.
 
     Args:
         name: A name from :data:`STRATEGIES`, or the name of a strategy from an installed package.
-        context: Required dependencies, which are passed to the strategy's factory.
+        context: The dependencies that are passed to the strategy's factory.
         field: Field name to use in error messages.
 
     Raises:
         Problem: 400 ``bad_value`` if the name is unknown or an installed strategy fails to load.
     """
-    context = resolve_alias("context", context, "around", around)
     make = _find_strategy_factory(name, field)
     try:
         # Pass the context by position, because a third-party factory can give its parameter any name.

@@ -240,8 +240,7 @@ class ConfigClients(msgspec.Struct, kw_only=True):
     ID where this happened recently. `disconnects` lists the Unix times at which the clients of the `beta`
     release lost their connections, by client ID or else by address. `recorded_since` is the latest time at
     which a replica began to record them. `last_left_at` is the Unix time at which any client last stopped
-    watching, or 0. Older registries omit these fields, and `disconnects` is null if any replica is too old to
-    report it.
+    watching, or 0.
     """
 
     version: int

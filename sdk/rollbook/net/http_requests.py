@@ -39,7 +39,7 @@ class HttpSender(Protocol):
 
     peer: str
     peer_boot: str
-    """The boot ID of the replica that serves the session. It is empty for older registries."""
+    """The boot ID of the replica that serves the session."""
 
     async def http_request(
         self,
@@ -172,14 +172,11 @@ class _Cluster(_Member):
 
 async def _check_same_registry(connection: HttpSender, http: HttpClient) -> None:
     """Raise ``bad_value`` if the HTTP API does not know the replica that serves the session."""
-    boot = connection.peer_boot
-    if not boot:
-        return
     response = await http.send("GET", "/cluster", check_status=False)
     if response.status not in {HTTPStatus.OK, HTTPStatus.NOT_FOUND}:
         raise Problem("registry_unreachable", f"{http.url}/cluster responded with status {response.status}")
     cluster = http.decode(response, _Cluster) if response.status == HTTPStatus.OK else _Cluster(boot="")
-    if boot not in {replica.boot for replica in (cluster, *cluster.members)}:
+    if connection.peer_boot not in {replica.boot for replica in (cluster, *cluster.members)}:
         accepted = "the HTTP port of the registry that serves the session"
         detail = f"{http.url} and {connection.peer} belong to different registries"
         raise Problem("bad_value", f"{detail}; set http_port", field="http_port", accepted=accepted)

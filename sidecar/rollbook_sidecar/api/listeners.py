@@ -81,7 +81,7 @@ async def serve_lookups(
 
 
 async def serve_hooks(
-    hook_api: HookApi, *, host: str, port: int, allowed_hosts: Collection[str] = (), is_shared: bool = False
+    hook_api: HookApi, *, host: str, port: int, allowed_hosts: Collection[str] = ()
 ) -> SidecarHttpServer:
     """Start the server for the startup probe and the drain hooks."""
     server = SidecarHttpServer(
@@ -91,5 +91,5 @@ async def serve_hooks(
         extra_header=DRAIN_SECRET_HEADER,
         max_connections=MAX_HOOKS_CONNECTIONS,
     )
-    await server.listen_on(host, port, "--hooks-port", is_shared=is_shared)
+    await server.listen_on(host, port, "--hooks-port")
     return server

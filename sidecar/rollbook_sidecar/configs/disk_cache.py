@@ -42,8 +42,7 @@ class ConfigCopy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A configuration as it is stored on disk.
 
     ``text`` is ``None`` if the configuration does not exist. Saving this keeps a lagging replica from
-    bringing the configuration back after a restart. Earlier releases skip such a copy because they cannot
-    decode it, whereas they would mistake an empty string for content.
+    bringing the configuration back after a restart.
     """
 
     namespace: str

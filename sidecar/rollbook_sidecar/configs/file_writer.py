@@ -51,7 +51,7 @@ WAITING_FILE: Final = "..waiting"
 RELOAD_FILE: Final = "..reload"
 
 _GENERATION_NAME: Final = re.compile(r"\.\.([0-9a-f]{16}|[0-9_]{19}\.[0-9]+)")
-"""Also matches the hexadecimal names in directories that were written by earlier releases."""
+"""Also matches hexadecimal names, which are no longer written but can exist in a stored directory."""
 
 
 class ForeignFileError(OSError):

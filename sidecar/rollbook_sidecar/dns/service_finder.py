@@ -78,7 +78,7 @@ class ServiceFinder:
         try:
             return await asyncio.wait_for(result, self._timeout)
         except TimeoutError:
-            return Problem("registry_unreachable", "the registry has not responded, or is too old for DNS")
+            return Problem("registry_unreachable", "the registry has not responded")
         finally:
             self._waiting.pop(result, None)
 

@@ -159,15 +159,13 @@ class SidecarHttpServer:
         self._loading: asyncio.Task[AiohttpServer] | None = None
         self._listener: asyncio.Server | None = None
 
-    async def listen_on(self, host: str, port: int, flag: str, *, is_shared: bool = False) -> None:
-        """Start listening. Port 0 selects a free port. With ``is_shared``, another process can bind it too.
+    async def listen_on(self, host: str, port: int, flag: str) -> None:
+        """Start listening. Port 0 selects a free port.
 
         Raises:
             ListenError: the port is in use, or the address does not belong to this machine.
         """
-        self._listener = await open_listener(
-            lambda: SidecarConnection(self), host=host, port=port, flag=flag, is_shared=is_shared
-        )
+        self._listener = await open_listener(lambda: SidecarConnection(self), host=host, port=port, flag=flag)
         self.port = int(self._listener.sockets[0].getsockname()[1])
 
     async def aclose(self) -> None:
@@ -223,17 +221,10 @@ class SidecarHttpServer:
 
 
 async def open_listener(
-    make_connection: Callable[[], asyncio.Protocol],
-    *,
-    host: str,
-    port: int,
-    flag: str,
-    is_shared: bool = False,
+    make_connection: Callable[[], asyncio.Protocol], *, host: str, port: int, flag: str
 ) -> asyncio.Server:
     try:
-        return await asyncio.get_running_loop().create_server(
-            make_connection, host, port, backlog=128, reuse_port=is_shared
-        )
+        return await asyncio.get_running_loop().create_server(make_connection, host, port, backlog=128)
     except OSError as error:
         raise ListenError(
             f"cannot listen on {host} port {port} ({flag}): {error.strerror or error}"

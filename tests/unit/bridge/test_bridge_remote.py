@@ -8,7 +8,6 @@ import math
 import time
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 from tests.support.kubernetes.rollbook_processes import until as poll
 from tests.support.nacos.fake_routes import ROUTES
@@ -105,17 +104,12 @@ async def test_batches_replace_instances_and_reach_subscribers(open_rollbook, mo
     await until(lambda: not pushes[-1].instances)
 
 
-@pytest.mark.parametrize("server", ["reworded", "older"])
 async def test_bridge_distinguishes_per_connection_limits_from_quotas(
     start,  # noqa: F811
     open_rollbook,
     monkeypatch,
-    server,
 ):
-    if server == "reworded":
-        monkeypatch.setattr(request_dispatch, "make_error_response", make_reworded_response)
-    else:
-        monkeypatch.setattr(Problem, "details", lambda _: msgspec.UNSET)
+    monkeypatch.setattr(request_dispatch, "make_error_response", make_reworded_response)
     monkeypatch.setattr(connection, "RATE_LIMIT_DELAYS", (3600,))  # a fixed limit must not be retried
     registry = await start(nacos_grpc=True, grpc_port=free_port(), max_entries=3, max_instances=2)
     link, limits = await (await open_rollbook(registry)).connect("naming"), SessionLimits()

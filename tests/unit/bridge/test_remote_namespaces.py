@@ -72,7 +72,7 @@ async def test_an_id_that_was_never_created_is_accepted_if_applications_use_it(n
     await nacos.publish(nacos.config()._replace(namespace=second), "a: 1")
     assert await check(nacos.address, first, second) == ""
 
-    # An older bridge may have exported to a display name.
+    # Services alone do not show that a display name is meant as an ID.
     id_ = await nacos.create_namespace(first)
     assert f"did you mean a={id_}?" in await check(nacos.address, f"a={first}")
 

@@ -57,7 +57,6 @@ def test_excluded_pod_with_a_sidecar_has_entries_marked_as_not_listed(pod, annot
     ]
     assert exclusion_reason(wanted.entries) == reason
     assert wanted.uses_rollbook
-    # Older registries do not understand the exclusion reason and rely on these fields instead.
     assert {(e.enabled, e.ready, e.beats_required) for e in wanted.entries} == {(False, False, True)}
 
 

@@ -24,7 +24,6 @@ from rollbook_cli.diagnose.pod_comparison import (
 from rollbook_common.kubernetes.extra_services import MAX_EXTRA_SERVICES, MAX_VALUE_BYTES
 from rollbook_common.kubernetes.pod_namespace import read_sidecar_environment
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, REGISTERED_CONDITION
-from rollbook_common.settings.declarations import check_environment_variables, list_settings
 from rollbook_operator.core.desired_state import compute_desired_state
 from rollbook_operator.core.service_registrations import ServiceRegistrations
 from rollbook_operator.webhook.core.injection import InjectedSidecarSettings, inject_sidecar
@@ -266,15 +265,6 @@ async def test_port_that_never_opens_is_unhealthy_despite_the_readiness_probe(tm
             await eventually(lambda: health() == {"orders": True, "checkout": True, "admin": False})
             assert (await sidecar.drain.wait_until_drained()).outcome == "acknowledged"
             assert health() == {"orders": False, "checkout": False, "admin": False}
-
-
-def test_older_sidecar_starts_and_registers_only_the_main_service():
-    variables = read_sidecar_environment(admit(pod_with({"admin": "9090"})))
-    older = [
-        f"ROLLBOOK_{s.field.upper()}" for s in list_settings(SidecarSettings) if s.field != "extra_services"
-    ]
-    check_environment_variables(variables, older)
-    assert variables["ROLLBOOK_PORTS"] == "8080"
 
 
 def test_sidecar_rejects_malformed_extra_services():

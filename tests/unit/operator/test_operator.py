@@ -90,7 +90,7 @@ async def test_namespace_comes_from_the_rules_without_an_annotation(
     async with running(kube, kube_server, registry, tmp_path, kubernetes_namespaces=("*=./*",)):
         await eventually(lambda: registry.synced)
         found = {e.owner: (e.namespace, e.kubernetes) for e in registry.entries.values()}
-        assert found == {"uid-quiet": ("shop", "shop"), "uid-named": ("test", "shop")}
+        assert found == {"uid-quiet": ("shop", "shop/node-1"), "uid-named": ("test", "shop/node-1")}
 
 
 async def test_changes_are_registered_immediately_and_latency_is_recorded(
@@ -615,13 +615,10 @@ async def test_superseded_operator_exits_with_the_reason(kube, kube_server, regi
             await eventually(operator._stop.is_set)
 
 
-@pytest.mark.parametrize(
-    "fields", [{"accepted": "above 8", "limit": 9}, {"accepted": "at least 9"}], ids=["reworded", "older"]
-)
 async def test_epoch_is_recovered_from_the_registry_after_the_lease_is_deleted(
-    kube, kube_server, registry, tmp_path, eventually, fields
+    kube, kube_server, registry, tmp_path, eventually
 ):
-    registry.attach_error = Problem("epoch_superseded", "epoch is 1", **fields)
+    registry.attach_error = Problem("epoch_superseded", "epoch is 1", limit=9)
     with pytest.raises(OperatorSuperseded):
         async with running(kube, kube_server, registry, tmp_path) as operator:
             await eventually(operator._stop.is_set)

@@ -168,7 +168,7 @@ async def test_registry_errors_are_raised(secured_registry):
 
 
 NEWER_RESPONSES = {
-    "/definitions": {
+    "/persistent-instances": {
         "definitions": [
             {
                 "entry": {"service": "db", "ip": "10.0.0.1", "port": 1, "later": 1},

@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 import rollbook
-from rollbook import balance, events, timeouts
-from rollbook._old_names import RELEASED_CONSTANTS
+from rollbook import balance, events
 
 HERE = Path(__file__).parent
 PUBLIC = [rollbook, balance, events]
@@ -122,24 +121,3 @@ def test_every_module_can_be_imported_by_itself(package):
     command = [sys.executable, str(HERE / "import_each_module.py"), package]
     finished = subprocess.run(command, capture_output=True, text=True, check=False)
     assert finished.returncode == 0, finished.stderr
-
-
-def test_setting_a_constant_by_its_released_name_takes_effect():
-    for module, constants in RELEASED_CONSTANTS.items():
-        for released, name in constants.items():
-            before = getattr(timeouts, name)
-            with pytest.MonkeyPatch.context() as monkeypatch:
-                monkeypatch.setattr(f"{module}.{released}", 17.0)
-                assert getattr(timeouts, name) == getattr(importlib.import_module(module), released) == 17.0
-            assert getattr(timeouts, name) == before
-
-
-@pytest.mark.slow
-def test_released_modules_can_be_imported_in_every_way():
-    code = (
-        "import rollbook.connection; rollbook.connection.CLOSE_TIMEOUT = 7\n"
-        "from rollbook import connection, timeouts\n"
-        "from rollbook.websocket import TRIES\n"
-        "assert connection.CLOSE_TIMEOUT == timeouts.WEBSOCKET_CLOSE_TIMEOUT == 7, TRIES\n"
-    )
-    subprocess.run([sys.executable, "-c", code], check=True)

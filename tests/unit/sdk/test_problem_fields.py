@@ -1,4 +1,4 @@
-"""The structured fields of errors, and the fallback for servers that do not send them."""
+"""The structured fields of errors."""
 
 from __future__ import annotations
 
@@ -8,13 +8,10 @@ import msgspec
 import pytest
 
 from rollbook import protocol
-from rollbook._session.core.state import SessionState
 from rollbook.errors import (
     Problem,
-    ProblemDetails,
     bad_value,
     copy_problem,
-    over_limit,
     prefix_problem_field,
     problem_from_details,
     problem_from_validation,
@@ -44,48 +41,6 @@ def test_copies_keep_the_fields():
     for copy in pickle.loads(pickle.dumps(FULL)), copy_problem(FULL), FULL.replace(detail="other"):
         assert read_fields(copy) == read_fields(FULL)
     assert read_fields(prefix_problem_field("spec.", FULL)) == read_fields(FULL)
-
-
-@pytest.mark.parametrize(
-    ("detail", "setting", "limit"),
-    [
-        ("a session can register at most 5 instances (--max-entries)", "--max-entries", 5),
-        (
-            "cannot subscribe: a session can have at most 4 subscriptions (--max-subscriptions)",
-            "--max-subscriptions",
-            4,
-        ),
-        ("4 in use and 1 more requested, but the limit is 4 (--max-instances)", "--max-instances", None),
-        ("but the limit is 2 (--ownerless-share of --max-instances)", "--ownerless-share", None),
-        ("too many failed logins, with a limit of 5 (--nacos-login-failures); try again", "", None),
-        (f"at most {'9' * 5000} instances (--max-entries)", "--max-entries", None),
-    ],
-    ids=range(6),
-)
-def test_the_fallback_reads_the_limits_of_older_servers(detail, setting, limit):
-    problem = problem_from_details(ProblemDetails(code="limit_reached", detail=detail))
-    assert read_fields(problem) == (setting, limit, "")
-
-
-def test_the_fallback_reads_the_epoch_of_older_servers():
-    assert problem_from_details(ProblemDetails(code="epoch_superseded", accepted="at least 12")).limit == 12
-
-
-def test_the_fallback_ignores_quoted_input_and_errors_that_have_fields():
-    text = "at most 5 instances (--max-entries)"
-    assert problem_from_details(bad_value("name", text, "a name").details()).setting == ""
-    assert read_fields(problem_from_details(FULL.replace(detail=text).details())) == read_fields(FULL)
-
-
-def test_limit_messages_keep_the_form_that_older_bridges_parse():
-    problem = over_limit("a session can register at most 5 instances", "--max-entries", 5)
-    assert problem.detail == "a session can register at most 5 instances (--max-entries)"
-
-
-def test_an_unknown_message_type_is_recognized_in_any_wording():
-    session = SessionState("lease")
-    assert session.config_watches.handle_unknown_message(Problem("bad_frame", "?", subject="configstatus"))
-    assert not session.config_watches.handle_unknown_message(Problem("bad_frame", "configstatus"))
 
 
 @pytest.mark.parametrize(

@@ -1,16 +1,10 @@
-"""Tests that the SDK's public names and the entry points in ``rollbook.cli`` remain available."""
+"""Tests that the SDK's public names remain available."""
 
 from __future__ import annotations
 
 import importlib
-import subprocess
-import sys
-from importlib.metadata import EntryPoint
 
 import pytest
-
-from rollbook import __version__
-from rollbook_cli.commands import main
 
 # Applications can import these names, so add to this list but never remove from it.
 PUBLIC_NAMES = {
@@ -84,13 +78,3 @@ PUBLIC_NAMES = {
 def test_public_names_are_importable(module_name):
     module = importlib.import_module(module_name)
     assert [name for name in PUBLIC_NAMES[module_name].split() if not hasattr(module, name)] == []
-
-
-@pytest.mark.slow
-def test_rollbook_cli_runs_as_a_module():
-    command = [sys.executable, "-m", "rollbook.cli", "--version"]
-    assert __version__ in subprocess.run(command, capture_output=True, text=True, check=True).stdout
-
-
-def test_entry_point_in_rollbook_cli_loads_the_root_command():
-    assert EntryPoint("rollbook", "rollbook.cli.commands:main", "console_scripts").load() is main

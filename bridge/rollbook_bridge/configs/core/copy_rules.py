@@ -152,12 +152,8 @@ def _make_imported(remote: Version, local: Version | None, policy: Policy) -> Ve
     description, tags = remote.description, local.tags
     if remote.tags is not None:
         tags = tuple(tag for tag in remote.tags if tag != policy.tag and len(tag) <= MAX_SEARCH_TAG_LENGTH)
-    if is_exported(remote, policy):
-        # Keep the metadata that did not fit into the copy. Older bridges replaced the last tag.
-        if description == (local.description or "")[:MAX_NACOS_DESCRIPTION]:
-            description = local.description
-        if {*(remote.tags or ())} == {*(local.tags or ())[: MAX_TAGS - 1], policy.tag}:
-            tags = local.tags
+    if is_exported(remote, policy) and description == (local.description or "")[:MAX_NACOS_DESCRIPTION]:
+        description = local.description  # Keep the part that did not fit into the copy.
     return local._replace(
         content=remote.content,
         md5=remote.md5,

@@ -13,7 +13,6 @@ from rollbook.balance.strategies import STRATEGIES
 from rollbook.model.records import ServiceSettings
 from rollbook_operator.core.registry_errors import OTHER_CLUSTER, TRANSIENT_CODES
 from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName, resource_name
-from rollbook_operator.custom_resources.core.older_status import infer_record_owner
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -109,7 +108,7 @@ def owner_condition(found: RecordOwner) -> ResourceCondition:
 
     It is separate from ``Ready``, which is replaced during a registry outage.
     """
-    message = f"{found.record} belongs to {found.owner}"  # see older_status.py before rewording this
+    message = f"{found.record} belongs to {found.owner}"
     return ResourceCondition(CONFLICTED, "True", OWNED_ELSEWHERE, message, owner=found)
 
 
@@ -117,7 +116,7 @@ def read_owner_condition(resource: CustomResource) -> RecordOwner | None:
     condition = previous_condition(resource, CONFLICTED)
     if condition is None or condition.reason != OWNED_ELSEWHERE:
         return None
-    found = resource["status"].get(OWNER_FIELD) or infer_record_owner(condition.message)
+    found = resource["status"].get(OWNER_FIELD)
     return RecordOwner(found["record"], ResourceName(found["namespace"], found["name"])) if found else None
 
 

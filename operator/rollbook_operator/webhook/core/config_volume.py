@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.configs.mount_options import parse_config_files, parse_reload_target
-from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.application_containers import find_main_container
 from rollbook_operator.core.quantities import parse_quantity
@@ -56,13 +56,12 @@ _PROBE_TIMEOUT: Final = 10
 
 # This is an exec probe because the kubelet includes its output in the pod's Events, which tells users what
 # the sidecar is waiting for. The body of an HTTP probe's response would not be shown.
-# The second path is used by older sidecar images, which the chart allows users to pin.
 # The file survives a restart of all containers, so the probe also checks that the new sidecar is listening.
 # Otherwise, the application could start before the lookup API and the Nacos relay.
 _PROBE_PROGRAM: Final = f"""\
 import os, socket, sys
-paths = filter(os.path.exists, ["{STATE_DIR}/..waiting", "{CONFIG_DIR}/..waiting"])
-state = next((open(path).read() for path in paths), "the sidecar is starting")
+path = "{STATE_DIR}/..waiting"
+state = open(path).read() if os.path.exists(path) else "the sidecar is starting"
 if state:
     sys.exit(state)
 host = "::1" if ":" in os.environ["ROLLBOOK_IP"] else "127.0.0.1"
@@ -228,7 +227,7 @@ def _list_chosen_containers(
     for kind in ("initContainers", "containers"):
         for index, container in enumerate(spec.get(kind) or []):
             name = container.get("name")
-            if name not in INJECTED_CONTAINERS and (not chosen or name in chosen):
+            if name != SIDECAR_CONTAINER and (not chosen or name in chosen):
                 yield f"/spec/{kind}/{index}", container
 
 

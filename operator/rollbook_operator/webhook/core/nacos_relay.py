@@ -45,8 +45,9 @@ def plan_relay(
 ) -> RelayPlan:
     """Decide whether the pod gets a relay, and which aliases and variables its containers need."""
     plan = RelayPlan([], [], [])
-    has_older_sidecar = sidecar is not None and RELAY_PORT_VARIABLE not in read_environment(sidecar)
-    if not config.nacos_clients or has_older_sidecar:
+    # An existing sidecar is left unchanged, so the clients must not be pointed at a relay that it lacks.
+    lacks_relay = sidecar is not None and RELAY_PORT_VARIABLE not in read_environment(sidecar)
+    if not config.nacos_clients or lacks_relay:
         return plan
     if taken := list_application_ports(spec) & {RELAY_PORT, RELAY_PORT + GRPC_PORT_OFFSET}:
         plan.warnings.append(

@@ -116,7 +116,7 @@ def create_alias_patch(
     # Server-side apply treats the aliases for one IP address as a single entry. If the webhook added names to
     # the pod's own entry, the next apply would try to remove them, and Kubernetes would reject that change. A
     # standalone pod therefore uses a second address. Pods that a controller creates are never applied, so
-    # they use 127.0.0.1, which also works with older sidecars.
+    # they use 127.0.0.1.
     can_be_applied = not metadata.get("ownerReferences")
     address = SECOND_RELAY_HOST if RELAY_HOST in by_address and can_be_applied else RELAY_HOST
     if alias := by_address.get(address):

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 from rollbook.model.identifiers import is_loopback_host
 from rollbook.net.registry_address import DEFAULT_SESSION_PORT, parse_session_url
-from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.mesh_containers import (
     MESH_PROXIES,
     is_mesh_proxy,
@@ -103,7 +103,7 @@ def make_loopback_probe(*, waits_for_registry: bool = False) -> dict[str, Any]:
     """Build a startup probe that runs inside the sidecar's container.
 
     Unlike an HTTP probe, it cannot be rejected by a mesh proxy, and the kubelet shows its output in the pod's
-    Events. Older sidecars ignore the ``?registry`` query, so they do not wait for the registry.
+    Events.
     """
     target = _WAITING_TARGET if waits_for_registry else "/startup"
     return {
@@ -155,7 +155,7 @@ def _find_proxies(spec: Mapping[str, Any], config: PodConfig, registry: str) -> 
     sidecars = [
         container
         for container in spec.get("initContainers") or []
-        if is_native_sidecar(container) and container.get("name") not in INJECTED_CONTAINERS
+        if is_native_sidecar(container) and container.get("name") != SIDECAR_CONTAINER
     ]
     # A proxy starts before the configuration files exist, so a container that asks for them is treated as a
     # proxy only if it has a well-known name.

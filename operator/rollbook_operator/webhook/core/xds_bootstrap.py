@@ -7,7 +7,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY, XDS_HOST, make_xds_bootstrap
-from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.env_patch import append_variables
@@ -54,7 +54,7 @@ def create_bootstrap_patch(spec: Mapping[str, Any], port: int) -> tuple[list[dic
     for kind in ("initContainers", "containers"):
         for index, container in enumerate(spec.get(kind) or []):
             env = container.get("env") or []
-            if container.get("name") in INJECTED_CONTAINERS or variable in env:
+            if container.get("name") == SIDECAR_CONTAINER or variable in env:
                 continue
             if own := {item.get("name") for item in env} & {BOOTSTRAP_VARIABLE, BOOTSTRAP_FILE_VARIABLE}:
                 warnings.append(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from rollbook import events, protocol
 from rollbook._session.core.outbox import PendingConfig
 from rollbook.config_view import ConfigView
-from rollbook.errors import Problem, copy_problem, problem_from_details
+from rollbook.errors import Problem, problem_from_details
 from rollbook.model.config_versions import ConfigRef
 
 if TYPE_CHECKING:
@@ -22,9 +22,7 @@ class ConfigWatches:
         self._outbox = outbox
         self.views: dict[ConfigRef, ConfigView] = {}
         self._config_ids: dict[ConfigRef, int] = {}
-        self._configs_problem: Problem | None = None
         self._config_status: tuple[list[protocol.ConfigDelivery], str] | None = None
-        self._accepts_status = True
 
     def follow_config(self, config: ConfigRef, known: ConfigVersion | None = None) -> ConfigView:
         """Subscribe to a configuration. ``known`` is a version cached by an earlier run of the process."""
@@ -39,7 +37,7 @@ class ConfigWatches:
         if self.views.pop(config, None) is None:
             return
         self._outbox.pending.pop(self._config_ids.pop(config, 0), None)
-        if self._outbox.is_connected and self._configs_problem is None:
+        if self._outbox.is_connected:
             (namespace, group, data_id), tag = config
             self._outbox.frames.append(
                 protocol.UnsubscribeConfig(namespace=namespace, group=group, data_id=data_id, tag=tag)
@@ -58,10 +56,7 @@ class ConfigWatches:
             self._send_config_status()
 
     def on_connected(self) -> None:
-        self._configs_problem = None
-        # The status must precede the subscriptions, which would otherwise count as delivered for a moment. It
-        # therefore cannot wait for the registry to advertise support.
-        self._accepts_status = True
+        # The status must precede the subscriptions, which would otherwise count as delivered for a moment.
         self._send_config_status()
         for config in self.views.values():
             self._request_config(config)
@@ -104,34 +99,8 @@ class ConfigWatches:
             view.confirmed = False
             self._outbox.events.append(events.ConfigRefused(config, problem))
 
-    def handle_unknown_message(self, problem: Problem) -> bool:
-        """Stop sending a message type that the registry is too old for, and return whether there was one.
-
-        Such a registry cannot decode the request, so its error has no request ID.
-        """
-        if problem.code == "bad_frame" and problem.subject == "subscribeconfig":
-            self._on_configs_not_supported()
-            return True
-        if problem.code == "bad_frame" and problem.subject == "configstatus":
-            self._accepts_status = False
-            return True
-        return False
-
-    def _on_configs_not_supported(self) -> None:
-        """Fail configuration subscriptions until the next connection, because the registry is too old."""
-        if self._configs_problem is None:
-            self._configs_problem = Problem(
-                "not_supported", "this registry version does not support configurations"
-            )
-        for config, id_ in list(self._config_ids.items()):
-            self._outbox.pending.pop(id_, None)
-            self.on_refused(config, self._configs_problem)
-
     def _request_config(self, view: ConfigView, *, full: bool = False) -> None:
         """Subscribe to a configuration. Unless ``full`` is set, send the MD5 hash of the cached content."""
-        if self._configs_problem is not None:
-            self.on_refused(view.ref, copy_problem(self._configs_problem))
-            return
         (namespace, group, data_id), tag = view.ref
         self._outbox.pending.pop(self._config_ids.pop(view.ref, 0), None)
         id_ = self._config_ids[view.ref] = self._outbox.add_request(PendingConfig(view.ref))
@@ -147,7 +116,7 @@ class ConfigWatches:
         )
 
     def _send_config_status(self) -> None:
-        if self._config_status is not None and self._outbox.is_connected and self._accepts_status:
+        if self._config_status is not None and self._outbox.is_connected:
             configs, owner = self._config_status
             self._outbox.frames.append(
                 protocol.ConfigStatus(id=self._outbox.allocate_id(), configs=configs, owner=owner)

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
 from rollbook import protocol
 from rollbook._session.core.outbox import PendingClosePods, PendingFencePods, PendingRegister, PendingSynced
 
@@ -32,8 +30,6 @@ class PodReports:
         self._has_synced = False
         self._health: dict[str, protocol.PodHealth] = {}
         self._changed_health: set[str] = set()
-        self._accepts_health = False
-        self._accepts_details = False
 
     @property
     def has_pods(self) -> bool:
@@ -66,20 +62,16 @@ class PodReports:
             else:
                 self._health[uid] = health
 
-    def on_attached(self, *, accepts_health: bool, accepts_details: bool) -> None:
+    def on_attached(self) -> None:
         """Resend the health of all pods, because the registry keeps it only for the current connection."""
-        self._accepts_health = accepts_health
-        self._accepts_details = accepts_details
         self._changed_health = set(self._health)
 
     def _send_health(self) -> None:
-        changed = list(self._changed_health) if self._accepts_health else []
+        changed = list(self._changed_health)
         self._changed_health.clear()
         for start in range(0, len(changed), _PODS_PER_STATUS):
             uids = changed[start : start + _PODS_PER_STATUS]
             pods = [self._health[uid] for uid in uids if uid in self._health]
-            if not self._accepts_details:
-                pods = [msgspec.structs.replace(pod, details=None) for pod in pods]
             gone = [uid for uid in uids if uid not in self._health]
             self._outbox.frames.append(
                 protocol.PodStatus(id=self._outbox.allocate_id(), pods=pods, gone=gone)

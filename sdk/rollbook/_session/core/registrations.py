@@ -51,7 +51,6 @@ class Registrations:
         # Maps each entry that is being removed to the ID of its latest request, or to 0 if none was sent.
         self.deregistering: dict[EntryRef, int] = {}
         self._recent_removals: OrderedDict[EntryRef, None] = OrderedDict()
-        self._accepts_nodes = False
 
     @property
     def has_unsent_changes(self) -> bool:
@@ -135,7 +134,7 @@ class Registrations:
         for refs in chunks:
             id_ = self._outbox.add_request(PendingRegister(refs))
             self._registering.update(dict.fromkeys(refs, id_))
-            self._outbox.frames.append(protocol.Register(id=id_, entries=self._get_accepted_entries(refs)))
+            self._outbox.frames.append(protocol.Register(id=id_, entries=[self.entries[ref] for ref in refs]))
         if self.to_deregister:
             batch = tuple(self.to_deregister)[:MAX_ENTRIES_PER_FRAME]
             for ref in batch:
@@ -157,8 +156,7 @@ class Registrations:
             id_ = self._outbox.add_request(PendingDeregister(()))
             self._outbox.frames.append(protocol.Deregister(id=id_, entries=refs))
 
-    def on_attached(self, *, accepts_nodes: bool) -> None:
-        self._accepts_nodes = accepts_nodes
+    def on_attached(self) -> None:
         # Register all entries again. This is cheap, and works no matter which earlier requests arrived.
         self._confirmed.clear()
         self._rejections.clear()
@@ -227,10 +225,6 @@ class Registrations:
         if batch:
             yield tuple(batch)
 
-    def _get_accepted_entries(self, refs: Iterable[EntryRef]) -> list[Entry]:
-        entries = [self.entries[r] for r in refs]
-        return entries if self._accepts_nodes else [_without_node(entry) for entry in entries]
-
     def _request_deregister(self, refs: tuple[EntryRef, ...]) -> None:
         id_ = self._outbox.add_request(PendingDeregister(refs))
         self.deregistering.update(dict.fromkeys(refs, id_))
@@ -255,10 +249,6 @@ def _iter_canonical_refs(refs: Iterable[EntryRef]) -> Iterator[EntryRef]:
     for ref in refs:
         with contextlib.suppress(Problem):
             yield check_entry_ref(ref)
-
-
-def _without_node(entry: Entry) -> Entry:
-    return msgspec.structs.replace(entry, kubernetes=entry.kubernetes_namespace) if entry.node else entry
 
 
 def _is_unnameable(problem: Problem | None) -> bool:

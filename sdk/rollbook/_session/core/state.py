@@ -65,7 +65,6 @@ class SessionState:
         """The error with which the registry rejected the lease, if any."""
         self.check_failure = ""
         """Why the application's health check is failing. Heartbeats report it while an entry is down."""
-        self._accepts_failures = False
         self._last_heartbeat = 0.0
         self._outbox = Outbox()
         self._pods = PodReports(self._outbox)
@@ -242,24 +241,21 @@ class SessionState:
         self.attached = True
         self.term = frame.term
         self.heartbeat_interval = frame.beat_interval
-        self._accepts_failures = frame.accepts_failures
         self._last_heartbeat = now
         if frame.boot != self.boot:
             if self.boot:
                 self._outbox.events.append(events.Rebooted(frame.boot))
             self.boot = frame.boot
             self._pods.on_registry_restarted()
-        self._pods.on_attached(
-            accepts_health=frame.accepts_pod_status, accepts_details=frame.accepts_pod_details
-        )
-        self.registrations.on_attached(accepts_nodes=frame.accepts_nodes)
+        self._pods.on_attached()
+        self.registrations.on_attached()
         self._send_pending_changes()
         self.registrations.repeat_removals()
 
     def _send_heartbeat(self, now: float) -> None:
         self._last_heartbeat = now
         down = self.registrations.list_down()
-        failure = self.check_failure if down and self._accepts_failures else ""
+        failure = self.check_failure if down else ""
         self._outbox.frames.append(protocol.Beat(term=self.term, down=down, failure=failure))
 
     def _send_pending_changes(self) -> None:
@@ -305,10 +301,9 @@ class SessionState:
             case PendingConfig(config):
                 self.config_watches.on_refused(config, problem)
             case _ if frame.id == 0:
-                # An error without a request ID concerns either an unknown message type or the lease.
-                if not self.config_watches.handle_unknown_message(problem):
-                    self.attaching = False
-                    self.lease_problem = problem
-                    self._outbox.events.append(events.LeaseRefused(problem))
+                # An error without a request ID concerns the lease.
+                self.attaching = False
+                self.lease_problem = problem
+                self._outbox.events.append(events.LeaseRefused(problem))
             case _:
                 self._outbox.events.append(events.Answered(frame.id, None, problem))

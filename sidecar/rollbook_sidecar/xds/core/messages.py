@@ -89,7 +89,7 @@ def encode_listener(name: str, weights: Mapping[str, int], standby: Iterable[str
         action = _field(1, next(iter(weights)))  # cluster
     else:
         entries = b"".join(_field(1, _field(1, each) + _wrapped(2, n)) for each, n in weights.items())
-        # Older clients reject weighted_clusters unless total_weight is the sum of the weights.
+        # Older gRPC clients reject weighted_clusters unless total_weight is the sum of the weights.
         action = _field(3, entries + _wrapped(3, sum(weights.values())))
     actions = [action, *(_field(1, each) for each in standby)]
     routes = b"".join(_field(3, _field(1, _field(1, "")) + _field(2, each)) for each in actions)  # any prefix

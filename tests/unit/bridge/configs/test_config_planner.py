@@ -64,7 +64,6 @@ def test_adopting_a_former_copy_is_a_handover():
         ({"tags": ("x", IMPORTING.tag)}, {"tags": ("x",)}),
         ({"tags": (LONGEST_TAG, LONGEST_TAG + "x")}, {"tags": (LONGEST_TAG,)}),
         ({"tags": tuple("uvwxyz")}, {"tags": tuple("uvwxy")}),
-        pytest.param({"tags": (*"abcd", IMPORTING.tag)}, {}, id="an older bridge replaced the last tag"),
     ],
 )
 def test_an_import_takes_the_metadata_that_is_known_and_fits(remote, changed):

@@ -7,7 +7,6 @@ import dataclasses
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod
 
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, SOURCE_ANNOTATION
-from rollbook_operator.core import pod_annotations
 from rollbook_operator.webhook.core import ca_bundle
 from rollbook_operator.webhook.core.injection import MAX_ANNOTATION_BYTES, inject_sidecar
 
@@ -28,10 +27,6 @@ def test_sidecar_reads_its_cas_from_an_annotation(pod):
     assert (again.patch, again.reason) == ([], "present")
 
 
-def test_older_operators_ignore_the_annotations():
-    assert not pod_annotations.has_rollbook_annotations(WANTED)
-
-
 def test_copied_pod_receives_the_current_cas(pod):
     copy = admit(make_unscheduled_pod(pod), dataclasses.replace(UPDATED, registry_ca="OLD"))
     assert admit(copy)["metadata"]["annotations"][BUNDLE_ANNOTATION] == "PEM"
@@ -40,9 +35,9 @@ def test_copied_pod_receives_the_current_cas(pod):
 
 
 def test_pods_that_cannot_read_the_annotation_do_not_receive_it(pod):
-    older = admit(make_unscheduled_pod(pod), dataclasses.replace(UPDATED, ca_source=""))
-    assert env_of(older)["ROLLBOOK_REGISTRY_CA"] == "PEM"
-    for other in (older, make_unscheduled_pod(pod, spec__hostNetwork=True)):
+    with_fixed_ca = admit(make_unscheduled_pod(pod), dataclasses.replace(UPDATED, ca_source=""))
+    assert env_of(with_fixed_ca)["ROLLBOOK_REGISTRY_CA"] == "PEM"
+    for other in (with_fixed_ca, make_unscheduled_pod(pod, spec__hostNetwork=True)):
         assert not WANTED.keys() & admit(other)["metadata"]["annotations"].keys()
 
 

@@ -51,7 +51,7 @@ def test_volume_is_memory_backed_and_writable_only_by_the_sidecar(pod):
 
 def test_application_waits_for_its_files(pod):
     probe = sidecar_of(inject(with_configs(pod))[0])["startupProbe"]
-    assert "/etc/rollbook/configs/..waiting" in probe["exec"]["command"][-1]
+    assert "/etc/rollbook/configs.state/..waiting" in probe["exec"]["command"][-1]
     assert probe["failureThreshold"] * probe["periodSeconds"] == 86_400
 
 
@@ -139,15 +139,12 @@ def test_host_network_pod_is_annotated_with_the_reason_for_missing_files(pod):
         (None, True, 1, "the sidecar is starting\n"),
     ],
 )
-@pytest.mark.parametrize("directory", ["configs", "configs.state"])
-def test_startup_probe_prints_the_reason_for_waiting(
-    pod, tmp_path, directory, state, listens, status, output
-):
+def test_startup_probe_prints_the_reason_for_waiting(pod, tmp_path, state, listens, status, output):
     """The kubelet includes the output of a failed probe in an Event."""
     _, *flags, program = sidecar_of(inject(with_configs(pod))[0])["startupProbe"]["exec"]["command"]
     if state is not None:
-        (tmp_path / directory).mkdir()
-        (tmp_path / directory / "..waiting").write_text(state)
+        (tmp_path / "configs.state").mkdir()
+        (tmp_path / "configs.state" / "..waiting").write_text(state)
     with socket.socket() as hooks:
         hooks.bind(("127.0.0.1", 0))
         if listens:

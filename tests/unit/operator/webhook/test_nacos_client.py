@@ -15,7 +15,6 @@ from rollbook_common.settings.declarations import settings_command
 from rollbook_operator.core.pod_report_builder import (
     create_pod_reports,
     find_setup_problems,
-    read_pod_state,
 )
 from rollbook_operator.core.readiness_gate_rules import has_default_gate
 from rollbook_operator.core.spring_cache_detection import has_short_cache
@@ -72,13 +71,6 @@ def test_omitted_settings_have_the_same_default_in_the_sidecar():
         return entries, dataclasses.replace(parsed[0], instance_id="")
 
     assert describe(_SIDECAR_DEFAULTS) == describe({})
-
-
-def test_an_unready_drain_guard_from_an_older_webhook_does_not_take_its_pod_out_of_service():
-    pod, _ = admit("other", spec__containers=[{"name": "app"}])
-    pod["spec"]["initContainers"].append({"name": "rollbook-drain-guard", "restartPolicy": "Always"})
-    pod["status"] = {"containerStatuses": [{"name": "app", "ready": True}]}
-    assert read_pod_state(pod) is ReportedState.READY
 
 
 @pytest.mark.parametrize("kinds", ["", "true", "spring,", "spring dubbo"])

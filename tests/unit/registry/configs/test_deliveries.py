@@ -15,7 +15,6 @@ from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
 from rollbook._session.core.state import SessionState
-from rollbook.configs import ConfigRef
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook_cli.commands import main
@@ -278,35 +277,17 @@ def test_pending_reload_becomes_a_problem_only_when_overdue(monkeypatch):
     assert tracked.count_problems() == {"reload_pending": 3}
 
 
-def test_pod_health_is_repeated_on_each_connection_unless_the_registry_is_too_old():
+def test_pod_health_is_repeated_on_each_connection():
     session, pod = SessionState("lease", kind="operator"), protocol.PodHealth(uid="a")
     session.announce_pod_health({"a": pod, "b": None})
     times = {"beat_interval": 5, "unhealthy_after": 15, "remove_after": 30}
-    for accepts in (True, False, True):
+    for _ in range(2):
         session.on_connected(0.0)
-        attached = protocol.Attached(
-            boot="b", term=1, resumed=True, settled=True, accepts_pod_status=accepts, **times
-        )
+        attached = protocol.Attached(boot="b", term=1, resumed=True, settled=True, **times)
         session.on_frame_received(attached, 0.0)
         session.announce_pod_health({"a": pod})
         sent = [
             frame.pods for frame in session.take_outgoing_frames() if isinstance(frame, protocol.PodStatus)
         ]
-        assert sent == [[pod]] * accepts
-        session.on_disconnected()
-
-
-def test_an_older_registry_is_offered_the_status_once_per_connection():
-    session = SessionState("lease")
-    session.config_watches.follow_config(ConfigRef(KEY, ""))
-    session.config_watches.set_config_status(make_status().configs, "")
-    for connection in range(2):
-        session.on_connected(0.0)
-        sent = [type(frame) for frame in session.take_outgoing_frames()]
-        assert sent == [protocol.ConfigStatus, protocol.SubscribeConfig]
-        with pytest.raises(Problem) as rejection:
-            protocol.FrameCodec(protocol.JSON_SUBPROTOCOL).decode_client_frame('{"type": "configstatus2"}')
-        session.on_frame_received(protocol.Refused(problem=rejection.value.details()), 0.0)
-        session.config_watches.set_config_status(make_status(reason=str(connection)).configs, "")
-        assert (session.take_outgoing_frames(), session.take_session_events()) == ([], [])
+        assert sent == [[pod]]
         session.on_disconnected()

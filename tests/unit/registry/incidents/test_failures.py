@@ -9,12 +9,10 @@ from types import SimpleNamespace
 import pytest
 from tests.support.console.incident import COMMON, ORDERS, SETTINGS, put, run_application
 from tests.support.registry.replicas import replicas
-from tests.support.registry.workloads import make_pod, read_health, report_pods
+from tests.support.registry.workloads import report_pods
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 from tests.support.timeouts import until
 
-from rollbook import protocol
-from rollbook._session.core.state import SessionState
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.incidents import usage
@@ -222,20 +220,6 @@ async def test_broken_content_comes_first_and_a_shared_change_keeps_its_place(re
 
 async def test_an_unknown_kind_is_rejected(registry):
     assert (await registry.problem("GET", "/timeline?kind=pods"))["field"] == "kind"
-
-
-@pytest.mark.parametrize("accepts", [True, False])
-def test_an_older_registry_is_not_sent_the_details_of_pods(accepts):
-    session = SessionState("lease", kind="operator")
-    session.announce_pod_health({"a": read_health(make_pod("orders"))})
-    session.on_connected(0.0)
-    fields = {"beat_interval": 5, "unhealthy_after": 15, "remove_after": 30, "accepts_pod_details": accepts}
-    attached = protocol.Attached(
-        boot="b", term=1, resumed=True, settled=True, accepts_pod_status=True, **fields
-    )
-    session.on_frame_received(attached, 0.0)
-    (status,) = [frame for frame in session.take_outgoing_frames() if isinstance(frame, protocol.PodStatus)]
-    assert (status.pods[0].details is not None) == accepts
 
 
 @pytest.mark.parametrize(("cost", "pause"), [(0.01, 3.0), (10.0, 60.0)])

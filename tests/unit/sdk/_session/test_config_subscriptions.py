@@ -74,6 +74,17 @@ def test_omitted_content_is_requested_again_if_the_cache_has_changed():
     assert (changed.old.text, changed.new.text) == ("a: 2", "a: 1")
 
 
+def test_the_status_precedes_the_subscriptions_on_each_connection():
+    state = SessionState(LeaseId("lease"))
+    state.config_watches.follow_config(APP)
+    state.config_watches.set_config_status([], "")
+    for _ in range(2):
+        state.on_connected(0.0)
+        sent = [type(frame) for frame in state.take_outgoing_frames()]
+        assert sent == [protocol.ConfigStatus, protocol.SubscribeConfig]
+        state.on_disconnected()
+
+
 def test_restored_older_version_is_accepted():
     session = Session()
     session.connect()
@@ -96,33 +107,6 @@ def test_revoked_subscription_keeps_its_content_and_can_be_retried():
     session.receive(protocol.Refused(id=request.id, problem=forbidden.details()))
     session.receive(config("a: 1", with_text=False))
     assert session.view.problem is None
-
-
-def test_older_registry_without_configurations_is_reported_as_unsupported():
-    session = Session()
-    other = ConfigRef(make_config_key("other.yaml"))
-    session.state.config_watches.follow_config(other)
-    assert len(session.connect()) == 2
-    # Reproduce the error that the released version returns.
-    try:
-        CODEC.decode_client_frame(
-            protocol.msgspec.msgpack.encode({"type": "subscribeconfigs", "id": 1, "data_id": "app.yaml"})
-        )
-    except Problem as problem:
-        details = Problem("bad_frame", problem.detail.replace("configs'", "config'"), field="type").details()
-    refusal = protocol.Refused(id=0, problem=details)
-    sent, seen = session.receive(refusal, refusal)
-    assert sent == []
-    assert {(e.config, e.problem.code) for e in seen} == {(APP, "not_supported"), (other, "not_supported")}
-    assert session.state.lease_problem is None
-    # The client sends no further configuration frames on this connection.
-    session.state.config_watches.unfollow_config(other)
-    session.state.config_watches.refresh_config(APP)
-    assert session.state.take_outgoing_frames() == []
-    session.state.on_disconnected()
-    (request,) = session.connect()
-    session.receive(config("a: 1"))
-    assert (request.data_id, session.view.problem) == ("app.yaml", None)
 
 
 def test_repr_does_not_reveal_content():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
 
@@ -429,22 +428,12 @@ def test_restarted_registry_is_reported_and_gets_all_entries(harness):
     assert harness.take_events(events.Rebooted) == [events.Rebooted("b2")]
 
 
-def test_the_node_of_a_pod_is_sent_to_registries_that_accept_it(harness):
-    harness.session.put_entries([an_entry(owner="u", kubernetes="shop/node-1")])
-    (register,) = harness.connect()
-    assert [e.kubernetes for e in register.entries] == ["shop"]
-    harness.session.on_disconnected()
-    (register,) = harness.connect(accepts_nodes=True)
-    assert [e.kubernetes for e in register.entries] == ["shop/node-1"]
-
-
-@pytest.mark.parametrize("is_accepted", [True, False])
-def test_a_check_failure_is_sent_only_to_registries_that_accept_it(harness, is_accepted):
+def test_a_check_failure_is_sent_with_the_entries_that_are_down(harness):
     harness.session.put_entries([an_entry()])
-    harness.connect(accepts_failures=is_accepted)
+    harness.connect()
     harness.session.check_failure = "status 503"
     harness.session.set_down_entries([a_ref()], harness.now)
-    assert (b"failure" in msgspec.json.encode(harness.sent())) == is_accepted
+    assert [(beat.down, beat.failure) for beat in harness.sent()] == [([a_ref()], "status 503")]
 
 
 def test_invalid_entry_is_isolated_and_the_others_are_registered(harness):

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
-import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
 from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
-from tests.support.programs.processes import LoggedProcess
 from tests.support.sidecar.proxy_peers import GET, Backend, answer, at, connected, port_of
 
 from rollbook.model.balancing_settings import Balancing
@@ -21,7 +16,6 @@ from rollbook_sidecar.proxy import metrics
 
 LOOPS = ("uvloop",)
 CANARY = "version=v2"
-COMMIT_WITHOUT_SPLITS = "b870da41"
 
 
 def split(percent):
@@ -174,34 +168,3 @@ async def test_split_survives_a_restart_during_a_registry_outage(
         async with proxy(*instances, **settings) as caller:
             assert await call(port_of(caller), 10) == {"v2": 10}
         await registry.stop()
-
-
-@pytest.mark.slow
-@pytest.mark.thorough
-async def test_older_sidecar_ignores_the_split(registry, instances, free_port, eventually, tmp_path):
-    archive, packages = tmp_path / "old.zip", ("sdk", "common", "sidecar")
-    command = ["git", "archive", f"--output={archive}", COMMIT_WITHOUT_SPLITS, *packages]
-    done = await asyncio.to_thread(subprocess.run, command, cwd=Path(__file__).parents[4], check=False)
-    if done.returncode:
-        pytest.skip(f"this checkout does not contain commit {COMMIT_WITHOUT_SPLITS}")
-    program = "import rollbook, rollbook_sidecar.cli as m; assert 'old.zip' in rollbook.__file__; m.main()"
-    port = free_port()
-    registry.balancing = split(0)
-    await registry.push("orders", instances[0])
-
-    async def receives(expected):
-        try:
-            return await call(port, 10) == expected
-        except ConnectionRefusedError:
-            return False
-
-    async with LoggedProcess(
-        *(sys.executable, "-c", program),
-        *(f"--registry={registry.address}", f"--lookup-port={port}", f"--hooks-port={free_port()}"),
-        "--linger=0",
-        PYTHONPATH=os.pathsep.join(f"{archive}/{name}" for name in packages),
-    ) as sidecar:
-        await eventually(lambda: receives({"v1": 10}))
-        await registry.push("orders", *instances)
-        await eventually(lambda: receives({"v1": 5, "v2": 5}))
-        assert [entry for entry in sidecar.log if entry["level"] == "error"] == []

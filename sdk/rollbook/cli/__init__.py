@@ -1,1 +1,0 @@
-"""Keeps the former entry points of the ``rollbook`` command working. The command is in ``rollbook_cli``."""
