@@ -1,0 +1,245 @@
+"""Mixes the current programs with those of the oldest revision that can be upgraded, as an upgrade does."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+
+import pytest
+from tests.support import timeouts
+from tests.support.kubernetes.chart_renderer import OLDEST_REVISION, ROOT
+from tests.support.kubernetes.rollbook_processes import Sidecar, pod_at, until
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import LoggedProcess, RegistryProcess
+from tests.support.timeouts import NEVER, TIMEOUT
+
+from rollbook import Client, Entry
+
+pytestmark = pytest.mark.slow
+
+PACKAGES = ("sdk", "common", "registry", "sidecar", "operator")
+STOCK = [Entry(service="stock", ip="127.0.0.1", port=port) for port in (1, 2)]
+
+SDK_PROGRAM = """
+import asyncio
+from rollbook import Client, Entry
+
+async def main():
+    async with Client(sys.argv[1], http_port=int(sys.argv[2])) as client:
+        stock = await client.subscribe("stock")
+        async with client.register(Entry(service="stock", ip="127.0.0.1", port=2)):
+            while len(stock.view.instances) < 2:
+                await asyncio.sleep(0.02)
+            print(sorted(instance.port for instance in stock.view.instances))
+        await client.publish_config("app.yaml", "size: 1")
+        async with client.config("app.yaml") as config:
+            await client.publish_config("app.yaml", "size: 2")
+            while config.value != {"size": 2}:
+                await asyncio.sleep(0.02)
+            print(config.value)
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture(scope="module")
+def prelude(tmp_path_factory):
+    """Return the Python code that makes a program import the packages of the oldest revision."""
+    archive = tmp_path_factory.mktemp("oldest") / "oldest.zip"
+    command = ["git", "archive", f"--output={archive}", OLDEST_REVISION, *PACKAGES]
+    done = subprocess.run(command, cwd=ROOT, check=False, timeout=TIMEOUT)
+    assert done.returncode == 0, f"commit {OLDEST_REVISION} is missing; run `git fetch --unshallow`"
+    paths = [f"{archive}/{name}" for name in PACKAGES]
+    return f"import sys; sys.path[:0] = {paths}; import rollbook; assert 'oldest.zip' in rollbook.__file__\n"
+
+
+@pytest.fixture
+def oldest(prelude):
+    """Return a function that makes a process run the oldest revision. Call it before the process starts."""
+
+    def downgrade(process):
+        python, option, program, *arguments = process._argv
+        process._argv = (python, option, prelude + program, *arguments)
+        return process
+
+    return downgrade
+
+
+def make_registry(directory, *flags):
+    return RegistryProcess(directory, "--host=127.0.0.1", "--heartbeat-interval=1s", *flags)
+
+
+def make_operator(launcher, registry):
+    return LoggedProcess(
+        *(sys.executable, "-c", "from rollbook_operator.cli import main; main()"),
+        *(f"--registry={registry.address}", f"--registry-http-port={registry.http_port}"),
+        *launcher._pod_flags,
+    )
+
+
+async def read_json(registry, path):
+    status, body = await registry.get(path)
+    assert status == 200, body
+    return json.loads(body)
+
+
+@pytest.mark.parametrize("older", ["sidecar", "registry"])
+async def test_a_sidecar_registers_reports_failures_and_receives_changes(older, oldest, launcher, tmp_path):
+    application_port, hooks_port, mounted = free_port(), free_port(), tmp_path / "configs/app.yaml"
+
+    async def start_application():
+        return await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", application_port)
+
+    async def wait_for_orders(*health):
+        await timeouts.until(lambda: tuple(each.healthy for each in orders.view.instances) == health)
+
+    registry = make_registry(tmp_path)
+    async with (
+        oldest(registry) if older == "registry" else registry,
+        Client(registry.address, http_port=registry.http_port) as client,
+        client.register(STOCK[0]),
+    ):
+        orders = await client.subscribe("orders")
+        await client.publish_config("app.yaml", "size: 1")
+        sidecar = Sidecar(
+            registry.address,
+            launcher.http,
+            SERVICE="orders",
+            IP="127.0.0.1",
+            PORTS=str(application_port),
+            HOOKS_PORT=str(hooks_port),
+            CHECK_INTERVAL="0.1",
+            LINGER="0",
+            REREAD_INTERVAL=str(NEVER),  # Only a push can then update a list.
+            CONFIGS="app.yaml",
+            CONFIGS_DIR=str(mounted.parent),
+        )
+        async with oldest(sidecar) if older == "sidecar" else sidecar:
+            async with await start_application():
+                await wait_for_orders(True)
+            await wait_for_orders(False)
+            # The oldest sidecar sends the reason only if the registry has announced `accepts_failures`.
+            path = f"/services/orders/instances/127.0.0.1:{application_port}/explain"
+            await until(
+                lambda: registry.get(path),
+                lambda seen: b"nothing is listening" in seen[1],
+                "the reason arrives",
+            )
+
+            async with await start_application():
+                await wait_for_orders(True)
+
+                await sidecar.lists("stock", {1: True})
+                client.put(STOCK[1])
+                await sidecar.lists("stock", {1: True, 2: True})
+
+                await timeouts.until(lambda: mounted.exists() and mounted.read_text() == "size: 1")
+                await client.publish_config("app.yaml", "size: 2")
+                await timeouts.until(lambda: mounted.read_text() == "size: 2")
+
+                async with launcher.http.get(f"http://127.0.0.1:{hooks_port}/drain/wait") as response:
+                    assert (await response.json())["outcome"] == "acknowledged"
+                assert [instance.healthy for instance in orders.view.instances] == [False]
+        await wait_for_orders()
+        assert sidecar.process.returncode == 0
+        assert [entry for entry in sidecar.log if entry["level"] == "error"] == []
+        assert registry.logged_errors() == []
+
+
+async def test_the_oldest_sdk_registers_and_receives_changes(prelude, tmp_path):
+    async with (
+        make_registry(tmp_path) as registry,
+        Client(registry.address) as client,
+        client.register(STOCK[0]),
+    ):
+        command = [sys.executable, "-c", prelude + SDK_PROGRAM, registry.address, str(registry.http_port)]
+        done = await asyncio.to_thread(
+            subprocess.run, command, capture_output=True, text=True, timeout=TIMEOUT, check=False
+        )
+    assert (done.returncode, done.stdout) == (0, "[1, 2]\n{'size': 2}\n"), done.stderr
+
+
+def put_instance(custom, name, port):
+    spec = {"service": "db", "ip": "127.0.0.1", "port": port, "check": {"type": "none"}}
+    custom.put("externalinstances", name, spec)
+
+
+async def wait_for_reason(custom, plural, name, reason):
+    """Wait until the resource's ``Ready`` condition has this reason."""
+
+    async def read_conditions():
+        return custom.objects[plural][name].get("status", {}).get("conditions")
+
+    await until(read_conditions, lambda seen: seen and seen[0]["reason"] == reason, f"{name} is {reason}")
+
+
+async def read_instances(registry):
+    """Return the persistent instances by port."""
+    found = await read_json(registry, "/persistent-instances")
+    return {each["entry"]["port"]: each for each in found["definitions"]}
+
+
+async def wait_for_ports(registry, *ports):
+    await until(lambda: read_instances(registry), lambda seen: seen.keys() == set(ports), f"ports {ports}")
+
+
+async def test_the_oldest_operator_damages_nothing_and_its_successor_catches_up(oldest, launcher, tmp_path):
+    """The operator lists its records at a route that the current registry lacks, so it must stop writing."""
+    custom = launcher.kube.custom
+    custom.install("externalinstances", "servicepolicies", "serviceregistrations")
+    put_instance(custom, "kept", 1)
+    put_instance(custom, "deleted", 2)
+    custom.put("servicepolicies", "db", {"service": "db", "balancing": {"strategy": "random"}})
+    ports = f"--http-port={free_port()}", f"--session-port={free_port()}"
+
+    async with (
+        oldest(make_registry(tmp_path, *ports)) as replaced,
+        oldest(make_operator(launcher, replaced)) as operator,
+    ):
+        await wait_for_ports(replaced, 1, 2)
+        await wait_for_reason(custom, "servicepolicies", "db", "Applied")
+        instances, settings = await read_instances(replaced), await read_json(replaced, "/settings")
+        await replaced.end()
+
+        async with make_registry(tmp_path, *ports) as registry, Client(registry.address) as client:
+            assert (await registry.get("/definitions"))[0] == 404
+            custom.delete("externalinstances", "deleted")
+            put_instance(custom, "added", 3)
+            await wait_for_reason(custom, "externalinstances", "added", "Refused")
+            await wait_for_reason(custom, "externalinstances", "kept", "Registered")
+            await wait_for_reason(custom, "servicepolicies", "db", "Applied")
+
+            # The operator still registers pods, because that uses only its session.
+            orders = await client.subscribe("orders")
+            launcher.kube.put(pod_at("orders-1", 4))
+            await timeouts.until(lambda: [instance.port for instance in orders.view.instances] == [4])
+
+            await operator.end()
+            assert await read_instances(registry) == instances
+            assert await read_json(registry, "/settings") == settings
+
+            successor = await launcher.in_process_operator(registry)
+            await wait_for_ports(registry, 1, 3)
+            await wait_for_reason(custom, "externalinstances", "added", "Registered")
+            assert await read_json(registry, "/settings") == settings
+            await successor.end()
+
+
+async def test_the_current_operator_works_with_the_oldest_registry(oldest, launcher, tmp_path):
+    custom = launcher.kube.custom
+    custom.install("externalinstances", "servicepolicies", "serviceregistrations")
+    put_instance(custom, "kept", 1)
+    put_instance(custom, "deleted", 2)
+    launcher.kube.put(pod_at("orders-1", 4))
+
+    async with oldest(make_registry(tmp_path)) as registry, Client(registry.address) as client:
+        orders = await client.subscribe("orders")
+        operator = await launcher.in_process_operator(registry)
+        await timeouts.until(lambda: [instance.port for instance in orders.view.instances] == [4])
+        await wait_for_ports(registry, 1, 2)
+        custom.delete("externalinstances", "deleted")
+        await wait_for_ports(registry, 1)
+        await operator.end()
+        assert registry.logged_errors() == []
