@@ -108,7 +108,8 @@ def read_peer_secrets(path: Path) -> tuple[bytes, ...]:
         lines = read_text(path).encode().splitlines()
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
-        raise bad_value("--peer-secret-file", f"{path} ({reason})", accepted) from None
+        detail = f"cannot use --peer-secret-file {path}: {reason}"
+        raise Problem("bad_value", detail, field="--peer-secret-file", accepted=accepted) from None
     secrets = tuple(line.strip() for line in lines if line.strip())
     if not secrets or any(len(secret) < MIN_SECRET_BYTES for secret in secrets):
         raise bad_value("--peer-secret-file", str(path), accepted)
