@@ -10,8 +10,6 @@
 nameOverride: ""
 # -- Overrides the full name, which prefixes object names and is the name of the registry's Service. By default, it is derived from the release name and the chart name.
 fullnameOverride: ""
-# -- Omit the release namespace from the names of cluster-scoped objects. See `docs/guides/upgrading-pre-release.md` for when to enable this.
-legacyClusterNames: false
 # -- Labels to add to all objects.
 commonLabels: {}
 # -- Names of the image pull Secrets for the registry, operator, webhook, bridge, and etcd pods. For sidecars, use `sidecar.imagePullSecrets`.
@@ -203,7 +201,7 @@ registry:
     size: ""
     # -- Retention policy for the PersistentVolumeClaims when the StatefulSet is deleted: `Retain` or `Delete`.
     whenDeleted: Retain
-  # -- Size limit of the `emptyDir` volume that holds the registry's data when persistence is disabled. If empty or `512Mi`, it is 1Gi, plus three times `configs.maxSize` if configurations are enabled.
+  # -- Size limit of the `emptyDir` volume that holds the registry's data when persistence is disabled. If empty, it is 1Gi, plus three times `configs.maxSize` if configurations are enabled.
   dataSizeLimit: ""
   # -- Resource requests and limits for each registry replica. A replica uses at most one CPU core. The memory limit is enough for a registry that has reached all of its default limits at the same time; see `docs/guides/sizing.md`.
   resources:

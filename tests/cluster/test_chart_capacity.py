@@ -17,12 +17,6 @@ SQLITE = ("registry.persistence.enabled=true",)
 BUNDLED = (NO_VOLUME, "etcd.enabled=true")
 NEW_VOLUME = "registry.persistence.size=2Gi"
 """The size that the chart chooses for a new installation if it has access to the cluster."""
-FORMER_DEFAULTS = (
-    "configs.maxSize=512Mi",
-    "registry.dataSizeLimit=512Mi",
-    "registry.resources.limits.memory=1Gi",
-    "etcd.resources.limits.memory=1Gi",
-)
 REGISTRY_MEMORY = "registry.resources.limits.memory"
 ETCD_MEMORY = "etcd.resources.limits.memory"
 QUOTA = "etcd.settings.quota-backend-bytes"
@@ -59,18 +53,18 @@ def test_the_defaults_fit_with_sqlite(objects):
     assert "--etcd-maintenance" not in rendering.flags_of(found, "StatefulSet/rollbook-registry")
 
 
-@pytest.mark.parametrize(
-    "more",
-    [[], set_values(*FORMER_DEFAULTS), [*set_values(*FORMER_DEFAULTS), "--is-upgrade"]],
-    ids=["current defaults", "copied former defaults", "reused former defaults"],
-)
-def test_the_defaults_fit_with_high_availability(objects, more):
+def test_the_defaults_fit_with_high_availability(objects):
     values = f"--values={rendering.CHART / 'values-ha.yaml'}"
-    assert get_max_size(objects(more=[values, *more])) == 512 * MIB
-    found = objects(more=[values, *set_values(NO_VOLUME), *more])
+    assert get_max_size(objects(more=[values])) == 512 * MIB
+    found = objects(more=[values, *set_values(NO_VOLUME)])
     assert (get_max_size(found), get_data_size_limit(found)) == (512 * MIB, "2560Mi")
-    assert (get_etcd_settings(found), get_go_memory_limit(found)) == ({}, str((768 if more else 1536) * MIB))
+    assert (get_etcd_settings(found), get_go_memory_limit(found)) == ({}, str(1536 * MIB))
     assert rendering.flags_of(found, "StatefulSet/rollbook-registry")["--etcd-maintenance"] == "true"
+
+
+def test_an_explicit_data_size_limit_is_not_derived(objects):
+    found = objects(more=set_values(NO_VOLUME, "registry.dataSizeLimit=512Mi"))
+    assert get_data_size_limit(found) == "512Mi"
 
 
 def test_an_external_etcd_is_not_maintained(objects):
@@ -107,7 +101,7 @@ def test_max_size_is_validated_if_set_and_derived_otherwise(render, objects, sto
     assert render(more=[*too_large, f"--set=configs.maxSize={largest + 1}Mi"]).returncode != 0
 
     assert get_max_size(objects(more=set_values(*store, small))) == largest * MIB
-    assert get_max_size(objects(more=[*too_large, "--is-upgrade"])) == largest * MIB
+    assert render(more=[*too_large, "--is-upgrade"]).stderr == error
 
 
 def test_memory_check_includes_the_configuration_count(render):
@@ -225,7 +219,6 @@ def test_notes_warn_about_reduced_max_size_and_low_etcd_memory(render_notes):
         (NEW_VOLUME, "registry.resources=null"),
         ("configs.enabled=false",),
         (NO_VOLUME,),
-        (NO_VOLUME, "registry.dataSizeLimit=512Mi"),
         BUNDLED,
     ],
 )

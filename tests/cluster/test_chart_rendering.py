@@ -403,11 +403,10 @@ def test_operator_egress_is_limited_to_registries_dns_and_the_api_server(objects
     assert common == {(53,), (443,), (6443,)}
 
 
-@pytest.mark.parametrize(("ports", "expected"), [([5353], {(5353,)}), (None, {(53,)})])
-def test_every_network_policy_allows_the_dns_ports(objects, ports, expected):
-    values = HA | {"bridge": BRIDGE, "backups": {"enabled": True}, "networkPolicy": {"dnsPorts": ports}}
+def test_every_network_policy_allows_the_dns_ports(objects):
+    values = HA | {"bridge": BRIDGE, "backups": {"enabled": True}, "networkPolicy": {"dnsPorts": [5353]}}
     for component in ("registry", "operator", "webhook", "etcd", "bridge", "backups"):
-        assert allowed_egress(objects, values, component) & {(53,), (5353,)} == expected, component
+        assert allowed_egress(objects, values, component) & {(53,), (5353,)} == {(5353,)}, component
 
 
 def test_the_chart_contains_neither_certificates_nor_secrets(render):
@@ -708,7 +707,7 @@ def test_shared_networks_are_validated_and_passed_to_the_registry_only_if_set(ob
 
 
 def test_trusted_proxies_are_passed_to_the_registry_only_if_set(objects):
-    for values in ({}, {"registry": {"trustedProxies": None}, "preflight": None}):
+    for values in ({}, {"registry": {"trustedProxies": None}}):
         assert "--trusted-proxies" not in flags_of(objects(values), "StatefulSet/rollbook-registry")
     proxies = ["10.20.0.0/16", "192.0.2.7", "fd00:20::/64", "::1"]
     found = objects({"registry": {"trustedProxies": proxies}})
@@ -904,11 +903,6 @@ def test_same_release_name_in_different_namespaces_does_not_collide(objects):
     places = [cluster_wide(objects(namespace=namespace)) for namespace in ("rollbook", "a", "b")]
     assert {len(names) for names in places} == {11}
     assert len(set.union(*places)) == 33
-
-
-def test_legacy_cluster_scoped_names_can_be_kept(objects):
-    old = objects({"legacyClusterNames": True}, namespace="a")
-    assert cluster_wide(old) == cluster_wide(objects(namespace="rollbook"))
 
 
 def test_an_unready_pod_does_not_block_a_node_drain(objects):
@@ -1129,6 +1123,7 @@ def test_object_names_come_from_the_release(objects, name, values, fullname):
             {"tls": {"existingSecret": "mine", "certManager": {"issuer": "ours"}}},
             r"tls\.certManager\.issuer and tls\.existingSecret are both set",
         ),
+        ({"legacyClusterNames": True}, r"legacyClusterNames is no longer supported\. Remove it"),
         ({"webhook": {"drainSeconds": 30}}, r"webhook\.terminationGracePeriodSeconds must be greater than"),
         (
             {"webhook": {"tls": {"existingSecret": "mine", "certManager": {"issuer": "ours"}}}},

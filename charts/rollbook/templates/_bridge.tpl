@@ -1,18 +1,3 @@
-{{/*
-Whether the bridge is enabled. `.Values.bridge` can be missing or incomplete when `helm upgrade --reuse-values`
-upgrades a release that predates the feature.
-*/}}
-{{- define "rollbook.bridge" -}}
-{{- if (.Values.bridge | default dict).enabled -}}
-{{- range $name := list "remote" "namespaces" "direction" "replicas" "resources" "serviceAccount" -}}
-{{- if kindIs "invalid" (index $.Values.bridge $name) -}}
-{{- fail (printf "\n\nbridge.%s is not set. This happens with helm upgrade --reuse-values, which ignores the defaults of newly added values. Use --reset-then-reuse-values instead." $name) -}}
-{{- end -}}
-{{- end -}}
-true
-{{- end -}}
-{{- end -}}
-
 {{/* Rejects bridge values that pass schema validation but cannot work. */}}
 {{- define "rollbook.preflightBridge" -}}
 {{- $bridge := .Values.bridge -}}

@@ -45,7 +45,7 @@ Argument: (dict "root" $ "size" <configs.maxSize in bytes>)
 {{- $mi := 1048576 -}}
 {{- $size := int64 .size -}}
 {{- /* Every configuration counts as at least 1 KiB toward the size. */ -}}
-{{- $count := min (int64 (.root.Values.configs | default dict).maxCount) (div $size 1024) -}}
+{{- $count := min (int64 .root.Values.configs.maxCount) (div $size 1024) -}}
 {{- /* The idle process, the content, the bookkeeping for each configuration, and buffers. */ -}}
 {{- $configs := add (mul 65 $mi) (div (mul $size 13) 10) (mul $count 1024) (min $size (mul 48 $mi)) -}}
 {{- /* A fifth of the memory must remain for instances and connections, unless they cannot use that much. */ -}}
@@ -135,19 +135,15 @@ The resolved limits, as a JSON object:
   shortfalls     the values that are too small for `size`
   dataSizeLimit  the size limit of the registry's emptyDir volume
   quota          etcd's quota if the chart derives it, and otherwise 0
-
-`helm upgrade --reuse-values` passes the defaults of earlier chart versions as if the user had set them. The
-former default of 512Mi therefore means "derive it" for registry.dataSizeLimit and, during an upgrade, for
-configs.maxSize.
 */}}
 {{- define "rollbook.capacity" -}}
 {{- $mi := 1048576 -}}
 {{- $registry := .Values.registry -}}
-{{- $derivesDisk := eq (toString (default "512Mi" $registry.dataSizeLimit)) "512Mi" -}}
+{{- $derivesDisk := not $registry.dataSizeLimit -}}
 {{- $result := dict "dataSizeLimit" (ternary "1Gi" $registry.dataSizeLimit $derivesDisk) "quota" 0 "shortfalls" list -}}
 {{- if include "rollbook.configs" . -}}
 {{- $given := toString .Values.configs.maxSize -}}
-{{- $derivesSize := or (has $given (list "" "<nil>")) (and .Release.IsUpgrade (eq $given "512Mi")) -}}
+{{- $derivesSize := has $given (list "" "<nil>") -}}
 {{- $size := ternary "512Mi" $given $derivesSize | include "rollbook.bytes" | int64 -}}
 {{- $needs := include "rollbook.capacityNeeds" (dict "root" . "size" $size) | fromJson -}}
 

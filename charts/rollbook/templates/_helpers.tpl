@@ -23,22 +23,11 @@ revision hash that Kubernetes appends to a StatefulSet's name in a pod label.
 {{/*
 The name of a cluster-scoped object. The release namespace is appended so that releases with the same name in
 different namespaces do not collide. The suffix is omitted if the namespace equals the full name.
-
-An installation whose objects have no suffix keeps its names, because a renamed webhook configuration would
-have no CA bundle until its webhook is running.
-
 Argument: (dict "root" $ "part" "webhook")
 */}}
 {{- define "rollbook.clusterName" -}}
 {{- $name := include "rollbook.fullname" .root -}}
-{{- $old := or .root.Values.legacyClusterNames (eq $name .root.Release.Namespace) -}}
-{{- if not $old -}}
-{{- $role := lookup "rbac.authorization.k8s.io/v1" "ClusterRole" "" (printf "%s-operator" $name) | default dict -}}
-{{- $owner := dig "metadata" "annotations" "meta.helm.sh/release-namespace" "" $role -}}
-{{- $release := dig "metadata" "annotations" "meta.helm.sh/release-name" "" $role -}}
-{{- $old = and (eq $owner .root.Release.Namespace) (eq $release .root.Release.Name) -}}
-{{- end -}}
-{{- if $old -}}
+{{- if eq $name .root.Release.Namespace -}}
 {{ $name }}-{{ .part }}
 {{- else -}}
 {{ $name }}-{{ .part }}.{{ .root.Release.Namespace }}
@@ -241,14 +230,9 @@ automountServiceAccountToken: false
 {{- if and .Values.registry.nacos.enabled .Values.registry.nacos.http -}}true{{- end -}}
 {{- end -}}
 
-{{/* Non-empty if the operator maintains EndpointSlices. The values can be absent with --reuse-values. */}}
-{{- define "rollbook.endpointSlices" -}}
-{{- if (.Values.endpointSlices | default dict).enabled -}}true{{- end -}}
-{{- end -}}
-
-{{/* The NetworkPolicy ports for DNS. The value can be absent with --reuse-values. */}}
+{{/* The NetworkPolicy ports for DNS. */}}
 {{- define "rollbook.dnsPorts" -}}
-{{- range .Values.networkPolicy.dnsPorts | default (list 53) }}
+{{- range .Values.networkPolicy.dnsPorts }}
 - port: {{ . }}
   protocol: UDP
 - port: {{ . }}

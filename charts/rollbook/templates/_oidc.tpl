@@ -1,12 +1,9 @@
-{{/*
-The registry's flags for single sign-on, as JSON. The values are missing altogether after an upgrade with
---reuse-values from a chart that did not have them.
-*/}}
+{{/* The registry's flags for single sign-on, as JSON. */}}
 {{- define "rollbook.oidcArgs" -}}
-{{- $oidc := .Values.registry.oidc | default dict -}}
+{{- $oidc := .Values.registry.oidc -}}
 {{- $args := list -}}
 {{- if $oidc.issuer -}}
-  {{- $secret := $oidc.clientSecret | default dict -}}
+  {{- $secret := $oidc.clientSecret -}}
   {{- if eq .Values.registry.auth "none" -}}
     {{- fail "registry.oidc.issuer requires authentication, but registry.auth is none" -}}
   {{- else if not (and $oidc.clientId $secret.existingSecret) -}}

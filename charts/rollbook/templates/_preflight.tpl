@@ -3,6 +3,9 @@ Rejects values that pass schema validation but would produce a broken installati
 to fix the problem. The checks that need the running release are in the setup Job.
 */}}
 {{- define "rollbook.preflight" -}}
+{{- if .Values.legacyClusterNames -}}
+{{- fail "\n\nlegacyClusterNames is no longer supported. Remove it, or set it to false if you use --reuse-values. The upgrade then appends the release namespace to the names of the ClusterRoles, their bindings, and the webhook configuration. If you use Argo CD or helm template, prune the objects with the old names." -}}
+{{- end -}}
 {{- include "rollbook.preflightNumbers" . -}}
 {{- include "rollbook.preflightStore" . -}}
 {{- if and (include "rollbook.replicated" .) (le (int .Values.registry.terminationGracePeriodSeconds) (int .Values.registry.drainSeconds)) -}}
@@ -17,13 +20,6 @@ to fix the problem. The checks that need the running release are in the setup Jo
 {{- if and .Values.tls.required (not (include "rollbook.tlsSecret" .)) -}}
 {{- fail "\n\ntls.required is true, but tls.generate is false and no certificate is provided. Set tls.existingSecret or tls.certManager.issuer, or remove one of these values." -}}
 {{- end -}}
-{{- if include "rollbook.configs" . -}}
-{{- range $name := list "maxCount" "maxSize" "persistenceRequired" -}}
-{{- if kindIs "invalid" (index $.Values.configs $name) -}}
-{{- fail (printf "\n\nconfigs.%s is not set. This happens with helm upgrade --reuse-values, which ignores the defaults of newly added values. Use --reset-then-reuse-values instead." $name) -}}
-{{- end -}}
-{{- end -}}
-{{- end -}}
 {{- if and (include "rollbook.configs" .) .Values.configs.persistenceRequired (not (include "rollbook.hasDurableStore" .)) -}}
 {{- fail "\n\nconfigs.enabled is true, but the registry has no persistent storage. A new registry pod would start without configurations, and clients would delete their copies. Set registry.persistence.enabled=true for a single replica, or etcd.enabled=true." -}}
 {{- end -}}
@@ -35,7 +31,7 @@ to fix the problem. The checks that need the running release are in the setup Jo
 {{- end -}}
 {{- include "rollbook.preflightProduction" . -}}
 {{- $components := list "registry" "etcd" "operator" "webhook" -}}
-{{- if include "rollbook.bridge" . -}}
+{{- if .Values.bridge.enabled -}}
 {{- include "rollbook.preflightBridge" . -}}
 {{- $components = append $components "bridge" -}}
 {{- end -}}
@@ -62,7 +58,7 @@ Kubernetes reject every injected pod.
 {{- if or (ge $heartbeat $unhealthy) (gt $unhealthy $remove) -}}
 {{- fail (printf "\n\nregistry.beatInterval (%s) must be less than registry.unhealthyAfter (%s), which must not exceed registry.removeAfter (%s). Adjust the three values together." .Values.registry.beatInterval .Values.registry.unhealthyAfter .Values.registry.removeAfter) -}}
 {{- end -}}
-{{- $interval := (include "rollbook.backupValues" . | fromJson).interval -}}
+{{- $interval := .Values.backups.interval -}}
 {{- if gt (include "rollbook.amount" (list $interval (merge (dict "d" 86400.0) $times)) | float64) 2678400.0 -}}
 {{- fail (printf "\n\ninvalid backups.interval %s: must be at most 31d." $interval) -}}
 {{- end -}}

@@ -1,9 +1,6 @@
-{{/*
-The checks that values-production.yaml enables. `.Values.preflight` can be missing when
-`helm upgrade --reuse-values` upgrades a release that predates it.
-*/}}
+{{/* The checks that values-production.yaml enables. */}}
 {{- define "rollbook.preflightProduction" -}}
-{{- $checks := .Values.preflight | default dict -}}
+{{- $checks := .Values.preflight -}}
 {{- if $checks.requireSecurity -}}{{- include "rollbook.preflightSecurity" . -}}{{- end -}}
 {{- if $checks.requireSecrets -}}{{- include "rollbook.preflightSecrets" . -}}{{- end -}}
 {{- end -}}
@@ -77,12 +74,12 @@ even for a namespace that does not exist, but nothing under `helm template`.
 {{- if include "rollbook.replicated" . -}}
 {{- $all = append $all (list "registry.peerSecret" $registry.peerSecret (list $registry.peerSecret.key)) -}}
 {{- end -}}
-{{- if ($registry.oidc | default dict).issuer -}}
+{{- if $registry.oidc.issuer -}}
 {{- $client := $registry.oidc.clientSecret -}}
-{{- $all = append $all (list "registry.oidc.clientSecret" $client (list ($client.key | default "client-secret") $client.caKey)) -}}
+{{- $all = append $all (list "registry.oidc.clientSecret" $client (list $client.key $client.caKey)) -}}
 {{- end -}}
-{{- $all = append $all (list "registry.notifications" ($registry.notifications | default dict) (list "url" "signing-secret")) -}}
-{{- $all = append $all (list "store.encryption" (.Values.store.encryption | default dict) (list (include "rollbook.encryptionSecretKey" .))) -}}
+{{- $all = append $all (list "registry.notifications" $registry.notifications (list "url" "signing-secret")) -}}
+{{- $all = append $all (list "store.encryption" .Values.store.encryption (list .Values.store.encryption.key)) -}}
 {{- if $etcd.endpoints -}}
 {{- $all = append $all (list "store.etcd.tls" $etcd.tls (ternary (list "ca.crt" "tls.crt" "tls.key") (list "ca.crt") $etcd.tls.clientCertificate)) -}}
 {{- if $etcd.login.user -}}{{- $all = append $all (list "store.etcd.login" $etcd.login (list $etcd.login.key)) -}}{{- end -}}
@@ -90,7 +87,7 @@ even for a namespace that does not exist, but nothing under `helm template`.
 {{- if .Values.webhook.enabled -}}
 {{- $all = append $all (list "webhook.tls" .Values.webhook.tls (list "tls.crt" "tls.key" "ca.crt")) -}}
 {{- end -}}
-{{- if include "rollbook.bridge" . -}}
+{{- if .Values.bridge.enabled -}}
 {{- range $name, $source := pick .Values.bridge.remote "credentials" "tls" -}}
 {{- $all = append $all (list (printf "bridge.remote.%s" $name) $source (list $source.key)) -}}
 {{- end -}}

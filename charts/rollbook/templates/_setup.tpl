@@ -8,16 +8,16 @@ The input of the setup Job, as JSON. `Plan` in the operator's setup/core/release
 {{- $explicit := list -}}
 {{- range $path, $value := dict
   "backups.enabled" $values.backups.enabled
-  "bridge.enabled" ($values.bridge | default dict).enabled
+  "bridge.enabled" $values.bridge.enabled
   "configs.anonymousAccess" $values.configs.anonymousAccess
   "configs.enabled" $values.configs.enabled
   "configs.rejectBroken" $values.configs.rejectBroken
-  "endpointSlices.enabled" ($values.endpointSlices | default dict).enabled
+  "endpointSlices.enabled" $values.endpointSlices.enabled
   "kubernetesNamespaces" $values.kubernetesNamespaces
   "networkPolicy.enabled" $values.networkPolicy.enabled
   "registry.nacos.auth" $values.registry.nacos.auth
   "registry.nacos.contextPath" $values.registry.nacos.contextPath
-  "registry.oidc.issuer" ($values.registry.oidc | default dict).issuer
+  "registry.oidc.issuer" $values.registry.oidc.issuer
   "registry.service.type" $values.registry.service.type
   "registry.serviceRoles" $values.registry.serviceRoles
   "registry.sharedNetworks" $values.registry.sharedNetworks

@@ -98,7 +98,7 @@ operator has stored ca.crt in its ConfigMap, that file replaces the one from the
 
 {{/*
 The name of the Secret that contains the webhook's certificate. With cert-manager, the name is different so
-that it cannot collide with a Secret that the webhook generated earlier.
+that it cannot collide with a Secret that the webhook generated.
 */}}
 {{- define "rollbook.webhookSecret" -}}
 {{- if .Values.webhook.tls.certManager.issuer -}}

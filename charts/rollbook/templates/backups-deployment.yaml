@@ -1,5 +1,5 @@
 {{- $about := dict "root" $ "component" "backups" "like" "registry" -}}
-{{- $keys := include "rollbook.encryptionSecret" . -}}
+{{- $keys := .Values.store.encryption.existingSecret -}}
 {{- if eq (include "rollbook.backupComponent" .) "backups" -}}
 apiVersion: apps/v1
 kind: Deployment

@@ -1,16 +1,16 @@
-{{- $backups := include "rollbook.backupValues" . | fromJson -}}
+{{- $backups := .Values.backups -}}
 {{- $name := printf "%s-backups" (include "rollbook.fullname" .) -}}
 {{- /* The Service shows that backups were enabled until now. Other users may not be allowed to read claims. */ -}}
-{{- if and (not $backups.existingClaim) (or $backups.enabled (lookup "v1" "Service" .Release.Namespace $name)) -}}
+{{- if and (not $backups.persistence.existingClaim) (or $backups.enabled (lookup "v1" "Service" .Release.Namespace $name)) -}}
 {{- $live := lookup "v1" "PersistentVolumeClaim" .Release.Namespace $name -}}
 {{- $size := dig "spec" "resources" "requests" "storage" 0 $live -}}
 {{- $capacity := dig "status" "capacity" "storage" 0 $live -}}
 {{- $class := "" -}}
 {{- if $backups.enabled -}}
-  {{- $class = $backups.storageClass -}}
+  {{- $class = $backups.persistence.storageClass -}}
   {{- /* A volume cannot shrink, so the value applies only if it exceeds the capacity. */ -}}
-  {{- if gt (include "rollbook.bytes" $backups.size | int64) (include "rollbook.bytes" $capacity | int64) -}}
-    {{- $size = $backups.size -}}
+  {{- if gt (include "rollbook.bytes" $backups.persistence.size | int64) (include "rollbook.bytes" $capacity | int64) -}}
+    {{- $size = $backups.persistence.size -}}
   {{- end -}}
 {{- else -}}
   {{- /* The class is immutable, and the value may be gone. Repeat the class only if the claim's creator set it. */ -}}

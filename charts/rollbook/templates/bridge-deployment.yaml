@@ -1,5 +1,5 @@
 {{- $about := dict "root" $ "component" "bridge" -}}
-{{- if include "rollbook.bridge" . -}}
+{{- if .Values.bridge.enabled -}}
 {{- $bridge := .Values.bridge -}}
 {{- $remote := $bridge.remote -}}
 {{- $configs := list -}}

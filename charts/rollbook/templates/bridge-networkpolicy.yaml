@@ -1,5 +1,5 @@
 {{- $about := dict "root" $ "component" "bridge" -}}
-{{- if and (include "rollbook.bridge" .) .Values.networkPolicy.enabled -}}
+{{- if and .Values.bridge.enabled .Values.networkPolicy.enabled -}}
 {{- $ports := list -}}
 {{- range .Values.bridge.remote.addresses -}}
 {{- $default := get (dict "" 8848 "http://" 80 "https://" 443) (regexFind "^https?://" .) -}}

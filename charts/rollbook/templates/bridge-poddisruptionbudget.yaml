@@ -1,5 +1,5 @@
 {{- $about := dict "root" $ "component" "bridge" -}}
-{{- if and (include "rollbook.bridge" .) (include "rollbook.hasDisruptionBudget" $about) -}}
+{{- if and .Values.bridge.enabled (include "rollbook.hasDisruptionBudget" $about) -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

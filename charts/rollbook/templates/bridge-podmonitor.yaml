@@ -1,5 +1,5 @@
 {{- $about := dict "root" $ "component" "bridge" -}}
-{{- if and (include "rollbook.bridge" .) .Values.bridge.podMonitor.enabled -}}
+{{- if and .Values.bridge.enabled .Values.bridge.podMonitor.enabled -}}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

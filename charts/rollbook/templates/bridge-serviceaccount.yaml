@@ -1,3 +1,3 @@
-{{- if include "rollbook.bridge" . -}}
+{{- if .Values.bridge.enabled -}}
 {{- include "rollbook.serviceAccount" (dict "root" $ "component" "bridge") }}
 {{- end }}

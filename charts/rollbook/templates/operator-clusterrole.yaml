@@ -48,7 +48,7 @@ rules:
     resources: ["configmaps"]
     verbs: ["list", "watch"]
   {{- end }}
-  {{- if include "rollbook.endpointSlices" . }}
+  {{- if .Values.endpointSlices.enabled }}
   # The operator maintains the EndpointSlices of Services annotated with rollbook.io/endpoints-from. It changes
   # only the slices that carry its managed-by label, but RBAC cannot restrict access by label.
   - apiGroups: [""]

@@ -39,7 +39,7 @@ spec:
             {{- if include "rollbook.configs" . }}
             - --configs=true
             {{- end }}
-            {{- if include "rollbook.endpointSlices" . }}
+            {{- if .Values.endpointSlices.enabled }}
             - --endpoint-slices=true
             {{- with .Values.endpointSlices.namespaces }}
             - {{ printf "--endpoint-slices-namespaces=%s" (join "," .) | quote }}
@@ -61,7 +61,6 @@ spec:
             {{- include "rollbook.commandLineEnv" . | nindent 12 }}
             - name: ROLLBOOK_TOKEN_FILE
               value: /var/run/secrets/rollbook/token
-            # The following settings are variables because an older operator image would reject unknown flags.
             - name: ROLLBOOK_SAVED_SPLITS_MAP
               value: {{ include "rollbook.fullname" . }}-saved-splits
             {{- if include "rollbook.tlsAuthority" . }}
@@ -87,7 +86,6 @@ spec:
               value: {{ include "rollbook.registryAddress" . }}
             {{- end }}
             {{- if not .Values.webhook.enabled }}
-            # This is a variable because an older operator image would reject an unknown flag.
             - name: ROLLBOOK_EXPECT_SIDECARS
               value: "false"
             {{- end }}

@@ -53,16 +53,16 @@ spec:
       ports:
         - port: status
     {{- end }}
-    {{- with (.Values.registry.oidc | default dict).issuer }}
+    {{- with .Values.registry.oidc.issuer }}
     # The identity provider can be anywhere, so this rule restricts only the port.
     - ports:
         - port: {{ regexFind ":[0-9]+$" (urlParse .).host | trimPrefix ":" | default "443" }}
           protocol: TCP
     {{- end }}
-    {{- if (.Values.registry.notifications | default dict).existingSecret }}
+    {{- if .Values.registry.notifications.existingSecret }}
     # The receiver of notifications can be anywhere, so this rule restricts only the port.
     - ports:
-        - port: {{ .Values.registry.notifications.port | default 443 }}
+        - port: {{ .Values.registry.notifications.port }}
           protocol: TCP
     {{- end }}
     {{- with .Values.networkPolicy.checks }}

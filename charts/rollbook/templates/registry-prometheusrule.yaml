@@ -10,7 +10,7 @@
 {{- /* Sidecars can run in any namespace, so their alerts have no namespace matcher. */ -}}
 {{- $text = replace "job=\"rollbook-sidecar\"" (printf "job=\"%s-sidecar\"" $name) $text -}}
 {{- /* Include a component's alerts only if its metrics are scraped. */ -}}
-{{- $there := dict "rollbook" true "rollbook-operator" .Values.operator.podMonitor.enabled "rollbook-webhook" (and .Values.webhook.enabled .Values.webhook.podMonitor.enabled) "rollbook-sidecar" (and .Values.webhook.enabled .Values.sidecar.podMonitor.enabled) "rollbook-bridge" (and (include "rollbook.bridge" .) .Values.bridge.podMonitor.enabled) -}}
+{{- $there := dict "rollbook" true "rollbook-operator" .Values.operator.podMonitor.enabled "rollbook-webhook" (and .Values.webhook.enabled .Values.webhook.podMonitor.enabled) "rollbook-sidecar" (and .Values.webhook.enabled .Values.sidecar.podMonitor.enabled) "rollbook-bridge" (and .Values.bridge.enabled .Values.bridge.podMonitor.enabled) -}}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:

@@ -2,10 +2,10 @@
 {{- $replicated := include "rollbook.replicated" . -}}
 {{- $store := include "rollbook.etcdEndpoints" . | fromJsonArray -}}
 {{- $moves := include "rollbook.recordMoves" . | fromJsonArray -}}
-{{- $oidc := .Values.registry.oidc | default dict -}}
-{{- $notifications := .Values.registry.notifications | default dict -}}
+{{- $oidc := .Values.registry.oidc -}}
+{{- $notifications := .Values.registry.notifications -}}
 {{- $admin := include "rollbook.adminSecret" . -}}
-{{- $keys := include "rollbook.encryptionSecret" . -}}
+{{- $keys := .Values.store.encryption.existingSecret -}}
 {{- $backups := include "rollbook.backupComponent" . -}}
 {{- $peers := printf "%s-registry-peers" (include "rollbook.fullname" .) -}}
 apiVersion: apps/v1
@@ -100,7 +100,7 @@ spec:
             - {{ printf "--kubernetes-namespaces=%s" . | quote }}
             {{- end }}
             - --operator-account={{ .Release.Namespace }}/{{ include "rollbook.serviceAccountName" (dict "root" $ "component" "operator") }}
-            {{- if include "rollbook.bridge" . }}
+            {{- if .Values.bridge.enabled }}
             - --bridge-account={{ .Release.Namespace }}/{{ include "rollbook.serviceAccountName" (dict "root" $ "component" "bridge") }}
             {{- with .Values.bridge.configs }}
             - --bridge-config-namespaces={{ keys . | sortAlpha | join "," }}
@@ -188,7 +188,7 @@ spec:
             - name: ROLLBOOK_NOTIFY_SECRET_FILE
               value: /etc/rollbook/notifications/signing-secret
             - name: ROLLBOOK_NOTIFY_FORMAT
-              value: {{ $notifications.format | default "auto" | quote }}
+              value: {{ $notifications.format | quote }}
             {{- end }}
             {{- if eq $backups "registry" }}
             {{- include "rollbook.backupEnv" . | nindent 12 }}
@@ -353,7 +353,7 @@ spec:
           secret:
             secretName: {{ $oidc.clientSecret.existingSecret | quote }}
             items:
-              - key: {{ $oidc.clientSecret.key | default "client-secret" | quote }}
+              - key: {{ $oidc.clientSecret.key | quote }}
                 path: client-secret
               {{- with $oidc.clientSecret.caKey }}
               - key: {{ . | quote }}

@@ -78,7 +78,7 @@ rules:
       {{- if include "rollbook.configs" . }}
       - configmaps
       {{- end }}
-      {{- if include "rollbook.endpointSlices" . }}
+      {{- if .Values.endpointSlices.enabled }}
       - services
       {{- end }}
     verbs: ["list"]

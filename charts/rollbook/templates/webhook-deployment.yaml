@@ -64,7 +64,6 @@ spec:
             - {{ . | quote }}
             {{- end }}
           {{- if or (include "rollbook.tlsAuthority" .) .Values.replacedNacosServers .Values.webhook.extraEnv }}
-          # These settings are variables because an older operator image would reject an unknown flag.
           env:
             {{- with .Values.replacedNacosServers }}
             - name: ROLLBOOK_REPLACED_NACOS_SERVERS

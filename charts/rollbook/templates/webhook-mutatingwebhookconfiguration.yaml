@@ -26,7 +26,7 @@ webhooks:
           {{- if include "rollbook.tlsAuthority" . }}
           || object.spec.?initContainers.orValue([]).exists(container, container.name == 'rollbook-sidecar')
           {{- end }}
-  {{- if ne (.Values.webhook.configsFailurePolicy | default "Fail") "Ignore" }}
+  {{- if ne .Values.webhook.configsFailurePolicy "Ignore" }}
   # Entries are evaluated in order, so these match only if the call above did not inject a sidecar. They call
   # the webhook again, and the pod is rejected if that fails. The rejection quotes the entry's name.
   {{- range $annotation, $name := dict "configs" "configs-require-webhook" "nacos-client" "nacos-clients-require-webhook" }}
@@ -52,7 +52,7 @@ webhooks:
           object.metadata.?labels[?'app.kubernetes.io/part-of'].orValue('') != 'rollbook'
   {{- end }}
   {{- end }}
-  # A rollback reapplies the backup claim's earlier size, which Kubernetes would reject after an expansion.
+  # A rollback reapplies the backup claim's original size, which Kubernetes would reject after an expansion.
   # The entry exists even while backups are disabled, because Helm applies claims before webhook configurations.
   - name: backup-claim.rollbook.io
     {{- include "rollbook.webhookCall" $ }}
