@@ -364,7 +364,8 @@ def test_the_default_namespace_rules_do_not_lock_out_anonymous_clients_unnoticed
         ("KEY\r\n".encode("utf-16"), "", True),
         ("\ufeff# disabled\r\nNONE\r\nKEY\r\n", "", False),
         ('"none" \r\nKEY\r\n', "", False),
-        ("none\r\n".encode("utf-16") + b"KEY\n", "", False),
+        ("none\r\nKEY\r\n".encode("utf-16"), "", False),
+        ("# 停用\nnone\n".encode("gbk"), "", True),
     ],
 )
 def test_keys_cannot_be_taken_from_a_registry_that_still_encrypts(upgrade, keys, name, is_rejected):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from rollbook_common.api.encryption import NO_KEY, clean_key_line
+from rollbook_common.files.text_encoding import decode_text
 from rollbook_common.kubernetes.namespace_users import (
     find_displaced,
     has_anonymous_writers,
@@ -129,8 +130,10 @@ def _check_encryption(plan: Plan, cluster: Cluster, running: Registry) -> Iterat
     secret = running.find_secret("encryption-keys")
     if not secret or plan.wanted.find_secret("encryption-keys"):
         return
-    # Keys are ASCII, so dropping all other bytes handles every encoding that the registry accepts.
-    lines = cluster.encryption_keys.decode("ascii", "ignore").replace("\0", "").splitlines()
+    try:
+        lines = decode_text(cluster.encryption_keys).splitlines()
+    except ValueError:
+        lines = []  # A file that cannot be read does not show that encryption is disabled.
     first_entry = next(filter(None, map(clean_key_line, lines)), "")
     if first_entry.lower() != NO_KEY:
         name, key = secret["secretName"], secret["items"][0]["key"]
