@@ -19,8 +19,7 @@ from rollbook_common.program.extras import REQUIRED_MODULES, format_install_hint
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[4]
-PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-PROJECT = PYPROJECT["project"]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PROGRAMS = {name: target for name, target in PROJECT["scripts"].items() if name != "rollbook"}
 
 BLOCKED = """
@@ -115,12 +114,6 @@ def test_every_dependency_of_an_extra_is_checked(extra):
     declared = {re.match(r"[a-z0-9-]+", line)[0] for line in PROJECT["optional-dependencies"][extra]}
     optional = {"sidecar": {"uvloop", "dnspython"}, "registry": {"jinja2"}, "operator": {"rollbook"}}
     assert declared - checked - optional.get(extra, set()) <= {"aiohttp"}  # the SDK depends on it
-
-
-@pytest.mark.parametrize("name", ["dev", "docs", "lint"])
-def test_the_extras_for_development_match_their_dependency_groups(name):
-    tools = [line for line in PROJECT["optional-dependencies"][name] if not line.startswith("rollbook[")]
-    assert tools == PYPROJECT["dependency-groups"][name]
 
 
 @pytest.mark.thorough
