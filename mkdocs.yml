@@ -108,7 +108,6 @@ nav:
       - guides/service-mesh.md
       - guides/high-availability.md
       - guides/upgrading.md
-      - guides/upgrading-pre-release.md
   - Security:
       - guides/access-control.md
       - guides/users-and-roles.md

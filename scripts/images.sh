@@ -43,7 +43,7 @@ for component in $COMPONENTS; do
     "${tool[@]}" build --target "$component" "${options[@]}" "${images[@]/#/--tag=}" .
     for image in "${images[@]}"; do "${tool[@]}" push "$image"; done
   elif [[ $CONTAINER_TOOL == *podman* || $CONTAINER_TOOL == *buildah* ]]; then
-    # A build appends to an existing manifest list, so remove the list of an earlier build.
+    # A build appends to an existing manifest list, so remove that list first.
     "${tool[@]}" manifest rm "rollbook-$component" >/dev/null 2>&1 || true
     "${tool[@]}" build --target "$component" "${options[@]}" --manifest "rollbook-$component" .
     for image in "${images[@]}"; do "${tool[@]}" manifest push --all "rollbook-$component" "docker://$image"; done
