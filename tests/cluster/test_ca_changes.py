@@ -109,17 +109,6 @@ class Shop:
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         return [each for each in json.loads(done.stdout) if each["subject"] == "trusted CAs"]
 
-    def start_older_pod(self, name, ca):
-        """Start a pod as older webhooks injected it, with its CAs in an environment variable."""
-        spec = self.here.json("get", "pod", self.callers[0])["spec"]
-        for variable in spec["initContainers"][0]["env"]:
-            if variable["name"] == "ROLLBOOK_REGISTRY_CA":
-                variable["value"] = ca
-        (token,) = (volume for volume in spec["volumes"] if volume["name"] == "rollbook-token")
-        del token["projected"]["sources"][1:]
-        self.stage.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
-        self.here("wait", "--for=condition=Ready", f"pod/{name}", "--timeout=120s")
-
 
 @pytest.fixture
 def shop(cluster, images, kubectl, helm, namespace):
@@ -139,29 +128,12 @@ def test_running_pods_follow_a_change_of_ca(shop, authorities):
     shop.put_secret("rollbook-tls", first.secret_data(HOST))
     shop.start(OWN_SECRET)
     assert [finding["level"] for finding in shop.doctor()] == ["ok"]
-    shop.start_older_pod("older", first.pem)
-    older = f"1 pod: {shop.stage.namespace}/older"
-    assert [each["detail"] for each in shop.doctor()] == [f"the CAs cannot be updated in {older}"]
 
     # Replace the certificate and its CA together, and restart the registry without a pause.
     shop.put_secret("rollbook-tls", second.secret_data(HOST))
     shop.restart(REGISTRY)
     shop.assert_working()
     shop.wait_for_cas(second.pem)
-
-    # The pod that cannot be updated is named, and it reports the cause.
-    (finding,) = shop.doctor()
-    assert (finding["level"], finding["detail"].endswith(f"not trusted by {older}")) == ("error", True)
-    assert "certificate verify failed" in shop.health("older")["connection_error"]
-    wait_until(
-        lambda: any(
-            line["event"] == "registry_unreachable" and "certificate verify failed" in line["reason"]
-            for line in shop.stage.lines("older", "rollbook-sidecar")
-        ),
-        what="the sidecar logs the cause",
-        seconds=PROMPTLY,
-    )
-    shop.here("delete", "pod", "older", "--wait=false")
 
     # The registry cannot load a certificate with the wrong key, so it still depends on the previous CA.
     wrong_key = first.secret_data(HOST)["tls.key"]

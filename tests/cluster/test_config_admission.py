@@ -141,7 +141,7 @@ def test_only_pods_that_need_files_or_the_relay_wait_for_the_webhook(release, st
 def test_the_lenient_policy_admits_the_pod_and_the_operator_reports_it(
     release, stage, kubectl, helm, namespace
 ):
-    # As in a rollback to an older chart, Helm has to remove an entry whose CA bundle the webhook has set.
+    # Helm has to remove an entry whose CA bundle the webhook has set.
     upgrade(helm, "--reuse-values", "--set", "webhook.configsFailurePolicy=Ignore")
     with webhook_down(release):
         stage.apply(make_pod(CONFIGS, "bypassed"), make_pod(REGISTER, "registered"))

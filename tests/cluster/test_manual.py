@@ -51,7 +51,7 @@ def tutorial(shell, cluster, kubectl):
     """Follow the tutorial and yield its commands with their output. Its last section is the teardown."""
     steps = commands_of(TUTORIAL)
     end = [step.text for step in steps].index(CLEAN_UP)
-    # The tutorial starts from an empty cluster, and earlier releases leave their definitions behind.
+    # The tutorial starts from an empty cluster, and uninstalled releases leave their definitions behind.
     kubectl("delete", "crd", *(f"{kind.value}.{API_GROUP}" for kind in ResourceKind), "--ignore-not-found")
     try:
         yield [(step, shell(step.text)) for step in steps[:end]]

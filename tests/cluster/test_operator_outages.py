@@ -209,7 +209,7 @@ async def test_the_operator_registers_changes_after_a_registry_outage(plane, pod
 
 async def test_pods_deleted_during_a_registry_crash_are_not_restored(plane, pods, tmp_path):
     flags = [f"--http-port={free_port()}", f"--session-port={free_port()}"]
-    flags += ["--beat-interval=1s", "--unhealthy-after=3s", "--remove-after=6s"]
+    flags += ["--heartbeat-interval=1s", "--unhealthy-after=3s", "--remove-after=6s"]
     async with (
         RegistryProcess(tmp_path, *flags) as first,
         Client(first.address) as client,

@@ -140,7 +140,7 @@ async def resources(plane, namespace):
 async def registry_records(plane, path, service):
     """Return the registry's records about a service."""
     body = json.loads((await plane.registry.get(path))[1])
-    if path == "/definitions":
+    if path == "/persistent-instances":
         return [d for d in body["definitions"] if d["entry"]["service"] == service]
     return [s["settings"] for s in body["services"] if s["service"] == service]
 
@@ -328,7 +328,7 @@ async def test_an_external_instance_is_registered_checked_and_removed_with_its_r
         await resources.until(ResourceKind.EXTERNAL, "db", Ready="True", Healthy="True")
         await resources.delete(ResourceKind.EXTERNAL, "db")
         await seen.wait_for_state({})
-    assert await registry_records(plane, "/definitions", resources.service) == []
+    assert await registry_records(plane, "/persistent-instances", resources.service) == []
 
 
 async def test_address_change_never_leaves_the_service_empty(plane, operator, resources):
@@ -351,11 +351,11 @@ async def test_older_resource_wins_a_conflict_until_it_is_deleted(plane, operato
     status = await resources.until(ResourceKind.EXTERNAL, "b-newer", Ready="Conflict")
     older = f"the older ExternalInstance {resources.namespace}/a-older"
     assert status["conditions"][0]["message"] == f"{older} already defines this instance"
-    (definition,) = await registry_records(plane, "/definitions", resources.service)
+    (definition,) = await registry_records(plane, "/persistent-instances", resources.service)
     assert definition["entry"]["weight"] == 1.0
     await resources.delete(ResourceKind.EXTERNAL, "a-older")
     await resources.until(ResourceKind.EXTERNAL, "b-newer", Ready="True")
-    (definition,) = await registry_records(plane, "/definitions", resources.service)
+    (definition,) = await registry_records(plane, "/persistent-instances", resources.service)
     assert definition["entry"]["weight"] == 2.0
 
     def reported_events():
@@ -558,7 +558,7 @@ async def test_restarted_operator_cleans_up_only_deleted_resources(plane, shared
     async with plane.watch(resources.service) as seen, shared_operator.start() as operator:
         await seen.wait_for_state({"10.0.0.1:1": True, "10.0.0.1:2": True, "10.78.0.1:8080": True})
         await operator.wait_until_reconciled()
-        await wait_for_records(plane, "/definitions", resources.service, 1)
+        await wait_for_records(plane, "/persistent-instances", resources.service, 1)
         await wait_for_records(plane, "/settings", resources.service, 0)
         await seen.wait_for_state({"10.0.0.1:1": True, "10.78.0.1:8080": True})
         assert all(state.get("10.78.0.1:8080") for _, state in seen.states), "the pod must stay healthy"

@@ -15,7 +15,6 @@ import time
 import pytest
 
 from rollbook_registry.record_kinds import RECORD_CODEC
-from rollbook_registry.storage.generated_records import IDENTITY_KEY
 from rollbook_registry.storage.unfinished_imports import IMPORT_MARKERS
 from scenes import etcd
 from scenes.callers import count_successes, failed_requests, start_traffic
@@ -23,7 +22,7 @@ from scenes.config_center import VALUES, config_center, md5
 from scenes.lookups import Lookups
 from scenes.release import CHART, PREVIOUS_RELEASE, RELEASE_NAMESPACE, WITHOUT_VOLUME, roll_back, upgrade
 from scenes.stage import Stage, wait_until
-from scenes.upgrades import ALICE, STORED, build_revision, fetch_stored, image_tags, store_data
+from scenes.upgrades import ALICE, STORED, build_revision, image_tags, store_data
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1800)]
 
@@ -127,7 +126,7 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
 ):
     def change_version(change, tag, paths):
         """Upgrade or roll back under load, and check that the records are unchanged."""
-        responses = {path: fetch_stored(registry, path) for path in (*STORED, *paths)}
+        responses = {path: registry.call("GET", path) for path in (*STORED, *paths)}
         records = export_settled_records(registry)
         calls = {caller: count_successes(stage, caller) for caller in callers}
         published = len(publisher.acknowledged)
@@ -194,14 +193,13 @@ def restart_etcd(kubectl):
 def assert_every_replica_returns(registry, responses):
     for replica in map(registry.replica, range(3)):
         for path, expected in responses.items():
-            assert fetch_stored(replica, path) == expected, f"{replica.address}{path}"
+            assert replica.call("GET", path) == expected, f"{replica.address}{path}"
 
 
 def export_settled_records(registry):
     """Return the exported records, without their count and the publisher's configurations."""
     records = map(json.loads, registry.records("export").splitlines())
-    # After a rollback, the previous version exports the store's identity as a record.
-    return [r for r in records if "/" in r["key"] and ".txt/" not in r["key"] and r["key"] != IDENTITY_KEY]
+    return [r for r in records if "/" in r["key"] and ".txt/" not in r["key"]]
 
 
 def has_settled(kubectl, tag):

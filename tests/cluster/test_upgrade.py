@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 
 import pytest
+from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters import Helm
 from clusters.tools import CommandError
-from rollbook_registry.storage.generated_records import CLAIM_KEY
 from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5, yaml_of_size
 from scenes.release import PREVIOUS_RELEASE, RELEASE_NAMESPACE, upgrade
@@ -18,7 +18,6 @@ from scenes.upgrades import (
     ORDERS,
     STORED,
     build_revision,
-    fetch_stored,
     image_tags,
     save_advised_values,
     store_data,
@@ -28,6 +27,9 @@ from scenes.upgrades import (
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 SETTINGS = "--set=configs.enabled=true,registry.persistence.enabled=true,registry.nacos.auth=true"
+OPERATOR = "deployment/rollbook-operator"
+DATABASES = {"kept": 5431, "changed": 5432, "deleted": 5433}
+"""The names and ports of the ExternalInstances."""
 
 
 @pytest.fixture(scope="module")
@@ -51,27 +53,50 @@ def registry(previous_chart, cluster, kubectl, helm):
         yield registry
 
 
+def declare_database(name, port):
+    spec = {"service": "database", "ip": "127.0.0.1", "port": port, "check": {"type": "none"}}
+    kind = {"apiVersion": "rollbook.io/v1alpha1", "kind": "ExternalInstance"}
+    return {**kind, "metadata": {"name": name}, "spec": spec}
+
+
+def read_persistent_instances(registry):
+    """Key the instances by port, because their order changes when the registry restarts."""
+    found = json.loads(registry.call("GET", "/persistent-instances"))["definitions"]
+    return {definition["entry"]["port"]: definition for definition in found}
+
+
+def read_database_weights(registry):
+    entries = (definition["entry"] for definition in read_persistent_instances(registry).values())
+    return {entry["port"]: entry["weight"] for entry in entries if entry["service"] == "database"}
+
+
 def test_upgrade_from_previous_release_loses_no_data_or_requests(
     registry, helm, kubectl, namespace, tmp_path
 ):
-    def release_tags():
-        selector = "--selector=app.kubernetes.io/component!=setup"
+    def release_tags(components="!=setup"):
+        selector = f"--selector=app.kubernetes.io/component{components}"
         return image_tags(
             kubectl.json("get", "pods", selector, namespace=RELEASE_NAMESPACE)["items"], prefix=""
         )
 
     def export_records():
-        """Omit the header, the record count, and the claim that the upgraded operator may add."""
-        return [line for line in registry.records("export").splitlines()[1:-1] if CLAIM_KEY not in line]
+        """Omit the header and the record count."""
+        return registry.records("export").splitlines()[1:-1]
 
     def as_alice(method, data_id, **more):
         """Call the Nacos API with the token that the previous release issued."""
         parameters = {"dataId": data_id, "group": "DEFAULT_GROUP", "accessToken": token, **more}
         return registry.nacos(method, "/cs/configs", **parameters)
 
+    def wait_for_resources(condition, *names):
+        here("wait", f"--for={condition}", f"--timeout={LONG_TIMEOUT}s", "externalinstances", *names)
+
+    release, here = kubectl.within(RELEASE_NAMESPACE), kubectl.within(namespace)
     store_data(registry)
     token = json.loads(registry.nacos("POST", "/auth/login", **ALICE)[1])["accessToken"]
     stage = Stage(kubectl, namespace)
+    stage.apply(*(declare_database(name, port) for name, port in DATABASES.items()))
+    wait_for_resources("condition=Ready", *DATABASES)
     stage.orders("orders", replicas=2, script="shop.py")
     stage.caller("watcher", "orders")
     stage.pod("reader", "orders.py", {"rollbook.io/configs": "orders.yaml,large.yaml"})
@@ -80,26 +105,52 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(
     callers = start_traffic(stage)
     assert release_tags() == image_tags(stage.pods("orders")) == {PREVIOUS_RELEASE}
     instances, states_seen = stage.last("watcher"), len(stage.seen("watcher"))
-    responses = {path: fetch_stored(registry, path) for path in (*STORED, "/persistent-instances")}
-    roles = json.loads(fetch_stored(registry, "/roles"))["roles"]
+    responses = {path: registry.call("GET", path) for path in (*STORED, "/roles")}
+    persistent_instances = read_persistent_instances(registry)
     records = export_records()
     requests_before = {caller: count_successes(stage, caller) for caller in callers}
 
     with pytest.raises(CommandError) as rejection:
         upgrade(helm, *VALUES, SETTINGS)
     assert release_tags() == {PREVIOUS_RELEASE}
-    upgrade(helm, *VALUES, SETTINGS, save_advised_values(rejection.value, tmp_path))
-    registry.wait_until_ready()
 
+    # Helm replaces the components in no fixed order. Hold the operator back, so that the previous release's
+    # operator always meets the new registry.
+    release("rollout", "pause", OPERATOR)
+    upgrade(helm, *VALUES, SETTINGS, save_advised_values(rejection.value, tmp_path), wait=False)
+    release("rollout", "status", "statefulset/rollbook-registry", "--timeout=240s")
+    registry.wait_until_ready()
+    wait_until(
+        lambda: json.loads(registry.call("GET", "/drift"))["operator_connected"], what="the operator connects"
+    )
+    # A duplicate changes no record, but its status shows that the operator has reconciled the resources.
+    stage.apply(declare_database("second-kept", DATABASES["kept"]))
+    wait_for_resources("jsonpath={.status.observedGeneration}=1", "second-kept")
+    here("delete", "externalinstance", "second-kept")
+    assert (release_tags("=operator"), release_tags("=registry")) == ({PREVIOUS_RELEASE}, {"dev"})
+    assert export_records() == records
+
+    release("rollout", "resume", OPERATOR)
+    for deployment in (OPERATOR, "deployment/rollbook-webhook"):
+        release("rollout", "status", deployment, "--timeout=240s")
+    wait_for_resources("condition=Ready", *DATABASES)
     assert release_tags() == {"dev"}
     assert export_records() == records
-    assert {path: fetch_stored(registry, path) for path in responses} == responses
-    # Compare only the roles, because the new response also reports whether service permissions are enforced.
-    assert json.loads(fetch_stored(registry, "/roles"))["roles"] == roles
+    assert {path: registry.call("GET", path) for path in responses} == responses
+    assert read_persistent_instances(registry) == persistent_instances
     assert as_alice("GET", "orders.yaml") == (200, responses[ORDERS])
     assert as_alice("GET", "large.yaml")[0] == 403
     assert registry.nacos("POST", "/auth/login", **ALICE)[0] == 200
     assert registry.nacos("POST", "/auth/login", username="alice", password="wrong-password")[0] == 403
+
+    # The new operator manages the records that its predecessor created.
+    assert read_database_weights(registry) == dict.fromkeys(DATABASES.values(), 1)
+    here("patch", "externalinstance", "changed", "--type=merge", '--patch={"spec": {"weight": 5}}')
+    here("delete", "externalinstance", "deleted")
+    wait_until(
+        lambda: read_database_weights(registry) == {DATABASES["kept"]: 1, DATABASES["changed"]: 5},
+        what="one instance is changed and another is deleted",
+    )
 
     # The previous release's sidecars receive changes from the new registry.
     contents = "pool: 40\n", yaml_of_size(150_000, 2)

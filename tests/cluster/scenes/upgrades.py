@@ -1,4 +1,4 @@
-"""Earlier versions of Rollbook, and the data that must survive an upgrade from them."""
+"""The previous release of Rollbook, and the data that must survive an upgrade from it."""
 
 from __future__ import annotations
 
@@ -23,11 +23,6 @@ STORED = (
 """Requests whose responses must be the same before and after the upgrade."""
 
 
-def fetch_stored(registry, path):
-    """Return a response without the ``etag`` fields of lists, which earlier versions do not send."""
-    return re.sub(r',"etag":"\\"\w+\\""', "", registry.call("GET", path))
-
-
 def build_revision(cluster, revision, directory):
     """Load the images of a Git revision into the node, tagged with that revision, and return its chart."""
     archive = directory / "sources.tar"
@@ -44,9 +39,8 @@ def build_revision(cluster, revision, directory):
 
 
 def _use_current_base(dockerfile):
-    """Adapt an earlier Dockerfile to the only base image that the testbed has."""
-    text = re.sub(r"python:3\S+", BASE_IMAGE, dockerfile.read_text())
-    dockerfile.write_text(re.sub(r"/python3\.\d+/", "/python3*/", text))
+    """Make a Dockerfile use the only base image that the testbed has."""
+    dockerfile.write_text(re.sub(r"python:3\S+", BASE_IMAGE, dockerfile.read_text()))
 
 
 def read_advice(rejection):
