@@ -18,7 +18,6 @@ from markdown import Extension, Markdown
 from markdown.preprocessors import Preprocessor
 
 from rollbook.errors import HTTP_STATUS_BY_CODE, PROBLEM_CONTENT_TYPE
-from rollbook_registry.api.declarations.old_names import OLD_PATHS
 from rollbook_registry.api.declarations.openapi import build_openapi_document
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
@@ -71,7 +70,6 @@ def _render_routes(document: Json) -> Iterator[str]:
     routes = [
         (path, method, operation)
         for path, operations in document["paths"].items()
-        if path not in OLD_PATHS.values()
         for method, operation in operations.items()
     ]
     uses = collections.Counter(

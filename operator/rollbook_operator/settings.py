@@ -148,7 +148,6 @@ class OperatorSettings:
         minimum=0,
         maximum=1,
         danger="If this is 1 and the API server loses its data, all pods are deregistered immediately.",
-        also="--reap-share",
     )
     kubeconfig: Path | None = setting(
         None,

@@ -14,7 +14,7 @@ from sdks import GRPC, KINDS, entry
 @pytest.mark.thorough
 async def test_instances_of_a_suspended_client_expire_and_return_on_resume(start_registry, service):
     registry, client_pool = await start_registry(
-        "--unhealthy-after", "6s", "--remove-after", "12s", "--beat-interval", "2s"
+        "--unhealthy-after", "6s", "--remove-after", "12s", "--heartbeat-interval", "2s"
     )
     clients = [await client_pool.start_client(kind) for kind in KINDS]
     listener = await client_pool.start_client("go")
@@ -103,7 +103,7 @@ async def test_a_client_receives_changes_that_it_missed_while_traffic_was_blocke
 @pytest.mark.thorough
 async def test_clients_recover_after_a_long_network_outage(start_registry, start_proxy, service):
     registry, client_pool = await start_registry(
-        "--beat-interval", "1s", "--unhealthy-after", "4s", "--remove-after", "8s",
+        "--heartbeat-interval", "1s", "--unhealthy-after", "4s", "--remove-after", "8s",
         "--nacos-detect-after", "6s", "--nacos-detect-timeout", "1s",
     )  # fmt: skip
     proxy = await start_proxy(registry)

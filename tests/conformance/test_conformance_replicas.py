@@ -12,7 +12,7 @@ from tests.support.timeouts import LONG_TIMEOUT
 from sdks import GRPC, KINDS, entry, until
 from sdks.client_process import BEFORE_FULL_SYNC
 
-TIMES = ("--beat-interval", "2s", "--unhealthy-after", "8s", "--remove-after", "16s")
+TIMES = ("--heartbeat-interval", "2s", "--unhealthy-after", "8s", "--remove-after", "16s")
 
 
 @pytest.mark.thorough

@@ -36,7 +36,7 @@ async def wait_for_initial_sync(url: str) -> None:
 
 async def test_the_registry_conforms_to_its_openapi_description(start_registry, tmp_path):
     registry = await start_registry(
-        "--beat-interval", "200ms", "--unhealthy-after", "1s", "--remove-after", "1s", *NO_HEALTH_CHECKS
+        "--heartbeat-interval", "200ms", "--unhealthy-after", "1s", "--remove-after", "1s", *NO_HEALTH_CHECKS
     )
     await wait_for_initial_sync(registry.url)
     path = os.pathsep.join(filter(None, (str(FUZZ), os.environ.get("PYTHONPATH"))))

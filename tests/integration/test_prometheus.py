@@ -30,7 +30,7 @@ async def test_prometheus_discovers_labeled_instances_and_picks_up_changes(
     prometheus, start_registry, tmp_path
 ):
     registry = await start_registry(
-        "--beat-interval", "200ms", "--unhealthy-after", "2s", "--remove-after", "2s"
+        "--heartbeat-interval", "200ms", "--unhealthy-after", "2s", "--remove-after", "2s"
     )
     orders = an_entry(
         8080,

@@ -207,16 +207,6 @@ async def test_heartbeats_of_a_pod_do_not_renew_the_registration_of_an_outsider(
     assert await own.direct("POST", source=OUTSIDER) == 403
 
 
-async def test_heartbeat_claims_an_instance_whose_registrant_an_older_version_did_not_record(scene, own):
-    await own.relayed("POST", enabled="false", metadata="a=b")
-    (entry,) = scene.registry.catalog.groups.get(REF).entries
-    entry.registrant = ""
-    _, text = await scene.http("PUT", INSTANCE_PATH + "/beat", **own.parameters)
-    assert json.loads(text)["code"] == 10200
-    assert await own.direct("DELETE", source=OUTSIDER) == 403
-    assert own.describe() == [(False, {"a": "b"})]
-
-
 async def test_heartbeat_does_not_claim_an_instance_at_another_address(scene, own):
     entry = Entry(service="orders", namespace="shop", ip=OUTSIDER, port=8080)
     scene.registry.server.registry.register_http_instance(http_lease_id(entry), entry, "")
@@ -323,9 +313,8 @@ async def test_deleting_a_pod_deletes_only_its_own_overrides(scene, own):
     assert list(overrides) == [REF]
 
 
-@pytest.mark.parametrize("copied", [{}, {"pod": "predecessor", "pod_at": 1.0}], ids=["new", "updated"])
-async def test_override_that_an_older_version_wrote_still_applies(scene, own, copied):
-    override = Override(enabled=False, reason=NACOS_OVERRIDE_REASON, at=time.time(), **copied)
+async def test_override_that_names_no_pod_still_applies(scene, own):
+    override = Override(enabled=False, reason=NACOS_OVERRIDE_REASON, at=time.time())
     await scene.registry.server.record_service.write_records(OverrideChange(REF, override))
     await scene.report_pod(own.ip, age=3600)
     await own.register("http")

@@ -25,7 +25,7 @@ from rollbook.model import Entry
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 ORPHAN_TIMEOUT = 60.0
-"""Seconds until the leases of an unreachable replica are hidden (``--orphans-hidden-after``)."""
+"""Seconds until the leases of an unreachable replica are hidden (``--orphan-ttl``)."""
 
 FAULT_SECONDS = float(os.environ.get("ROLLBOOK_REPLICAS_SECONDS", "40"))
 """How long to inject random faults (``make test-faults``)."""

@@ -22,7 +22,7 @@ from rollbook_registry.app.settings import RegistrySettings
 
 STALL = 10.0
 HEARTBEAT_INTERVAL = 1.0
-FLAGS = {"beat-interval": "1s", "unhealthy-after": "4s", "remove-after": "8s", "expiry-tick": "100ms"}
+FLAGS = {"heartbeat-interval": "1s", "unhealthy-after": "4s", "remove-after": "8s", "expiry-tick": "100ms"}
 SESSIONS, INSTANCES_PER_SESSION = 20, 15
 HTTP_INSTANCES = 60
 
@@ -181,7 +181,7 @@ async def test_instance_without_heartbeats_still_expires_after_a_stall(launch):
 
 
 async def test_a_stall_is_counted_and_logged(launch):
-    registry = await launch("--slow-step=100ms")
+    registry = await launch("--slow-callback=100ms")
     async with asyncio.timeout(TIMEOUT):
         # The registry starts monitoring its event loop only after it opens its ports.
         while not await registry.metric("rollbook_loop_lateness_seconds_count"):

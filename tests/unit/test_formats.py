@@ -28,7 +28,7 @@ from tests.support.storage.record_exports import parse_export
 
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.errors import Problem
-from rollbook.model import Entry, EntryRef
+from rollbook.model import EntryRef
 from rollbook.model.records import NACOS_OVERRIDE_REASON, Check, Override
 from rollbook_common.files.envelope import UnusableFileError
 from rollbook_registry.auth.core.user_records import UserChange
@@ -57,13 +57,6 @@ def golden(name: str) -> bytes:
 
 
 # --- the first released version --------------------------------------------------------------------------
-
-
-# Exports now escape non-ASCII characters, so their bytes differ from those of the first release, which can
-# still read them. See test_records_command.py.
-@pytest.mark.parametrize("name", sorted(format_samples.files().keys() - {"records.jsonl"}))
-def test_output_is_byte_identical_to_the_first_release(name):
-    assert format_samples.files()[name] == golden(name)
 
 
 def test_files_from_the_first_release_are_decoded_completely():
@@ -120,6 +113,24 @@ def test_online_undoes_an_offline_override_written_by_any_version(fields, restor
     assert (online.enabled, online.reason, online.made_by, online.weight) == (*restored, 3.0)
 
 
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ('"made_by":"pod:a","made_at":2.0,"pod":"1f","pod_at":2.0', ("pod:a", "1f")),
+        ('"made_by":"pod:a","made_at":1.0,"pod":"1f","pod_at":1.0', ("", "")),
+        ('"made_by":"pod:a","pod":"1f"', ("", "")),
+    ],
+)
+def test_stored_author_and_pod_apply_only_to_their_own_change(fields, expected):
+    key = "override/public/DEFAULT_GROUP/orders/10.0.0.7:80:DEFAULT"
+    value = f'{{"weight":3.0,"at":2.0,"later":1,{fields}}}'.encode()
+    stored = RECORD_CODEC.decode_record(KeyChange(key, value))
+    assert (stored.override.made_by, stored.override.pod) == expected
+    # The normalized record can be written back, and the unknown field survives.
+    rewritten = RECORD_CODEC.encode_record(stored, previous=value)
+    assert (rewritten.record, msgspec.json.decode(rewritten.value)["later"]) == (stored, 1)
+
+
 @pytest.mark.parametrize("machine", [None, (), ("192.0.2.5", "fd01::1")])
 def test_private_to_is_stored_and_replicated_but_not_digested(machine):
     # An empty tuple means private to an unidentified machine, so it must stay distinct from None.
@@ -170,20 +181,6 @@ def test_data_directory_from_the_first_release_loads_without_problems(tmp_path):
     assert loaded.state.header == HEADER
     assert {write.id: len(write.put) for _, write in loaded.state.writes} == {"session-1": 2, "session-2": 0}
     assert sorted(pod.uid for pod in loaded.state.pods) == ["1f", "2f"]
-
-
-@pytest.mark.parametrize(
-    ("type_", "fields"),
-    [
-        (Entry, digest_encoding.DIGESTED_FIELDS[Entry]),
-        (EntryRef, "service ip port namespace group cluster owner"),
-        (Check, "type path port interval timeout failures successes"),
-    ],
-)
-def test_structs_that_the_first_release_decodes_strictly_have_no_new_fields(type_, fields):
-    # The first release closes a peer connection if these structs contain an unknown field. See
-    # docs/development/replication.md for how to add a field.
-    assert list(type_.__struct_fields__) == fields.split()
 
 
 # --- newer and older versions ------------------------------------------------------------------------------

@@ -48,7 +48,7 @@ class SettingMetadata:
         secret: Whether to hide the value in error messages and in the output of ``--print-config``.
         hidden: Whether to omit the setting from the help and the manual, because no operator should change
             it. It is still accepted.
-        also: An alias for the flag. It also defines an alias for the environment variable and the file key.
+        also: A second spelling of the flag, which applies to the environment variable and the file key too.
         toml: The TOML types that the settings file accepts in place of the flag's text.
         switch: Whether the flag of a Boolean setting means true when it is given without a value.
     """

@@ -78,7 +78,7 @@ def _describe_option(context: click.Context, option: click.Option, *, in_full: b
     usage, description = option.get_help_record(context) or ("", "")
     if in_full:
         return usage, description
-    # The overview omits aliases, which exist only for backward compatibility.
+    # The overview shows only the main spelling of each flag.
     usage = option.opts[0] if option.is_flag else f"{option.opts[0]} {option.make_metavar(context)}"
     summary = _SENTENCE_BREAK.split(option.help or "", maxsplit=1)[0]
     if option.required:

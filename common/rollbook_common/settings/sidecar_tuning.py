@@ -178,7 +178,6 @@ class SidecarTuning:
         "5 s if more than 85% of them fail. 0 disables ejection.",
         minimum=0,
         maximum=1000,
-        also="--eject-failures",
     )
     outlier_time: float = setting(
         30.0,
@@ -186,7 +185,6 @@ class SidecarTuning:
         unit="s",
         minimum=0.1,
         maximum=300,
-        also="--eject-time",
     )
     outlier_share: float = setting(
         0.5,
@@ -194,7 +192,6 @@ class SidecarTuning:
         "unless it is the only instance. For xDS clients, the fraction is at most 0.5.",
         minimum=0,
         maximum=1,
-        also="--eject-share",
     )
     proxy_hosts: tuple[str, ...] = setting(
         (),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_registry.api.declarations.old_names import add_old_paths
 from rollbook_registry.api.declarations.openapi import add_openapi_route
 from rollbook_registry.api.http.accounts.roles import RolesApi
 from rollbook_registry.api.http.accounts.user_sessions import UserSessionsApi
@@ -45,7 +44,7 @@ if TYPE_CHECKING:
 
 
 def make_api_routes(parts: RegistryComponents, replication: Replication | None) -> list[Route]:
-    """Return the routes of the native API, with their old paths and the checks of service permissions."""
+    """Return the routes of the native API, with the checks of service permissions."""
     authorizer = RecordAuthorizer(parts.api, parts.service_access)
     records, writer = parts.record_service, parts.record_writer
     persistent = PersistentInstancesApi(parts.api, authorizer, records, writer)
@@ -104,7 +103,7 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
         *parts.sessions.routes(),
         *monitoring.routes(),
     ]
-    return protect_routes(add_openapi_route([*add_old_paths(routes)]), parts.service_access)
+    return protect_routes(add_openapi_route(routes), parts.service_access)
 
 
 def _make_timeline_reader(parts: RegistryComponents, replication: Replication | None) -> TimelineReader:

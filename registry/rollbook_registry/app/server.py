@@ -36,7 +36,6 @@ from rollbook_registry.naming.reports.record_creators import warn_of_unowned_rec
 from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor, start_essential_task, stop_task
 from rollbook_registry.storage.directory_lock import (
-    keep_out_older_versions,
     lock_directory,
     make_data_directory,
 )
@@ -256,7 +255,7 @@ class RegistryServer(RegistryComponents):
     async def _load_ref_times(self) -> LastRefTimes:
         """Resume the ``lastRefTime`` values of Nacos lists above any that were issued before the restart.
 
-        A data directory written by version 0.1.0 has no reserved time range, so the bound is also estimated
+        An existing data directory may have no reserved time range, so the bound is also estimated
         from the snapshot. If the clock is behind the snapshot's time, adding two snapshot intervals covers
         the lists that were served after the snapshot was saved.
         """
@@ -330,18 +329,10 @@ class RegistryServer(RegistryComponents):
         if self.replication is not None:
             # This is a true cycle: the replicator reports on clients, whose data comes from the store.
             store.use_peers(self.replication.list_encryption_keys)
-            self.replication.reject_older_replicas(lambda: store.encryption is not None)
         # Mark the store before serving. If it cannot be written now, the task and the next write try again.
         with contextlib.suppress(Problem):
             await store.adopt_first_key()
-        self._start_task(store.follow_keys(self._guard_data_directory), "encryption keys")
-
-    def _guard_data_directory(self) -> None:
-        is_wanted = self.record_store.is_etcd and self.encrypted_store.encryption is not None
-        try:
-            keep_out_older_versions(self.settings.data_dir, is_wanted=is_wanted)
-        except OSError as error:
-            log.warning("records_marker_not_written", detail=str(error))
+        self._start_task(store.follow_keys(), "encryption keys")
 
     async def _track_outages(self) -> None:
         monitor = OutageMonitor(self.registry)  # created first, so that it logs the restored outages

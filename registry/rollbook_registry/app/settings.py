@@ -49,7 +49,6 @@ class RegistrySettings(DiscoverySettings, ApiSettings, StorageSettings, BackupSe
         unit="s",
         minimum=0.01,
         maximum=60.0,
-        also="--slow-step",
     )
     log_level: str = setting(
         "info", "Minimum severity of the messages to log. Audit events are always logged.", choices=LOG_LEVELS

@@ -44,7 +44,7 @@ _LIST_FIELDS: Final = frozenset(
 )
 _NESTED_FIELDS: Final = frozenset({"balancing", "proxy"})
 _BOOKKEEPING_FIELDS: Final = frozenset(
-    {"series", "unaudited_resets", "at", "made_at", "made_by", "pod", "pod_at", "pod_values", "online_state"}
+    {"series", "unaudited_resets", "at", "made_at", "made_by", "pod", "pod_at", "online_state"}
 )
 _API_NAMES: Final = {"admin": "administrator"}
 
@@ -67,7 +67,7 @@ def audit_replacement(change: RecordChange) -> None:
 def _strip_bookkeeping(record: object) -> object:
     """Remove the bookkeeping that every write renews, even if it repeats the stored values."""
     return (
-        msgspec.structs.replace(record, at=0.0, made_at=0.0, pod_at=None, pod_values=False, online_state=None)
+        msgspec.structs.replace(record, at=0.0, made_at=0.0, pod_at=None, online_state=None)
         if isinstance(record, Override)
         else record
     )

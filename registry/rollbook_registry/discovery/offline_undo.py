@@ -14,9 +14,8 @@ from __future__ import annotations
 
 import msgspec
 
-from rollbook.model.records import NACOS_OVERRIDE_REASON, OnlineState, Override
-from rollbook_registry.naming.reports.record_creators import get_override_author, has_weight_or_metadata
-from rollbook_registry.naming.state.pod_ownership import NO_POD, get_override_pod
+from rollbook.model.records import OnlineState, Override
+from rollbook_registry.naming.reports.record_creators import has_weight_or_metadata
 
 
 def save_online_state(before: Override, after: Override) -> Override:
@@ -28,7 +27,7 @@ def save_online_state(before: Override, after: Override) -> Override:
         state = OnlineState(enabled=state.enabled, reason=after.reason, made_by=after.made_by)
     is_needed = after.enabled is False and (state.enabled or has_weight_or_metadata(after))
     saved = msgspec.structs.replace(state, at=after.at) if is_needed else None
-    return msgspec.structs.replace(after, online_state=saved, pod_values=False)
+    return msgspec.structs.replace(after, online_state=saved)
 
 
 def restore_online_state(override: Override) -> Override | None:
@@ -48,16 +47,10 @@ def restore_online_state(override: Override) -> Override | None:
         made_by=state.made_by,
         made_at=override.at if state.made_by else 0.0,
         online_state=None,
-        pod_values=False,
     )
 
 
 def _get_online_state(override: Override) -> OnlineState:
-    if override.enabled is False:
-        if override.online_state is not None and override.online_state.at == override.at:
-            return override.online_state
-        if override.pod_values and get_override_pod(override) not in {"", NO_POD}:
-            return OnlineState(reason=NACOS_OVERRIDE_REASON)
-    return OnlineState(
-        enabled=override.enabled or None, reason=override.reason, made_by=get_override_author(override)
-    )
+    if override.enabled is False and override.online_state is not None:
+        return override.online_state
+    return OnlineState(enabled=override.enabled or None, reason=override.reason, made_by=override.made_by)

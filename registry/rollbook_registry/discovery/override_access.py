@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.model.identifiers import unmap_ipv4
+from rollbook.model.records import NO_POD
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.state.effective_overrides import (
@@ -16,9 +17,7 @@ from rollbook_registry.naming.state.effective_overrides import (
     find_override_to_edit,
 )
 from rollbook_registry.naming.state.pod_ownership import (
-    NO_POD,
     find_current_pod,
-    get_override_pod,
     is_outsider,
     make_outsider_error,
     select_override,
@@ -73,7 +72,7 @@ class OverrideAccess:
         identity, ref = self._identity, self._ref
         # An outsider must not change a pod's override. Check the override rather than the registration, so
         # that this also applies while the instance is not registered, such as during a restart.
-        is_for_pod = self.current is not None and get_override_pod(self.current) not in {"", NO_POD}
+        is_for_pod = self.current is not None and self.current.pod not in {"", NO_POD}
         if (is_for_pod or self.counterparts) and self.pod == NO_POD:
             raise make_outsider_error(ref.ip)
         if identity.role is Role.USER and not self._is_persistent:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook.errors import Problem
-from rollbook.model.records import NACOS_OVERRIDE_REASON
+from rollbook.model.records import NACOS_OVERRIDE_REASON, NO_POD
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
 from rollbook_registry.discovery.offline_undo import restore_online_state, save_online_state
@@ -27,7 +27,6 @@ from rollbook_registry.naming.model.record_kinds import (
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.record_creators import (
     POD_CREATOR,
-    get_override_author,
     has_administrator_values,
     override_creator_role,
 )
@@ -37,7 +36,6 @@ from rollbook_registry.naming.state.effective_overrides import (
     find_counterparts_to_delete,
 )
 from rollbook_registry.naming.state.pod_ownership import (
-    NO_POD,
     can_belong_to,
     find_current_pod,
 )
@@ -220,7 +218,7 @@ class OverrideWriter:
         if is_user and not self._service_roles and has_administrator_values(before):
             # Keep the original author, so that the administrator's values remain protected after a user takes
             # the instance offline.
-            author = get_override_author(before)
+            author = before.made_by
         pod, groups = access.pod, self._catalog.groups
         if pod != NO_POD and not (find_current_pod(groups, ref) or can_belong_to(groups, ref, pod)):
             # Neither the operator nor the relay has linked this instance to a pod. An override that named a

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.model.records import NO_POD
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.identity import CLOCK_LEEWAY
 from rollbook_registry.naming.model.events import EventReason, PodReported, PodsEnded
@@ -19,7 +20,6 @@ from rollbook_registry.naming.model.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
-from rollbook_registry.naming.state.pod_ownership import NO_POD, get_override_pod
 from rollbook_registry.runtime.essential_tasks import stop_task
 from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreState
 
@@ -139,7 +139,7 @@ class RecordSync:
             return catalog.pods.pod_state(ref.owner) == "fenced"
         if ref in catalog.durable_records.persistent_instances:
             return False
-        intended_pod = get_override_pod(override)
+        intended_pod = override.pod
         if catalog.pods.pod_state(intended_pod) == "fenced":
             return True
         # Not every override names a pod, and a pod that is deleted during an operator outage is never fenced.

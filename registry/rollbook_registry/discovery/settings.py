@@ -23,7 +23,6 @@ class DiscoverySettings(SettingsGroup):
         maximum=3600.0,
         formula="Use at most one third of --unhealthy-after. The registry receives one heartbeat per client "
         "in each interval, so a shorter interval increases its load.",
-        also="--beat-interval",
     )
     unhealthy_after: float = setting(
         ExpiryTimings.unhealthy_after,
@@ -120,7 +119,6 @@ class DiscoverySettings(SettingsGroup):
         formula="Choose a fraction larger than your largest routine failure, such as the loss of one node "
         "or one zone.",
         danger="With 0, only --self-preservation-floor leases can expire in each window.",
-        also="--protection-share",
     )
     self_preservation_floor: int = setting(
         SelfPreservationLimits.floor,
@@ -129,7 +127,6 @@ class DiscoverySettings(SettingsGroup):
         minimum=0,
         maximum=1_000_000,
         formula="Set this to the number of pods on your largest node.",
-        also="--protection-floor",
     )
     self_preservation_window: float = setting(
         SelfPreservationLimits.window,
@@ -138,7 +135,6 @@ class DiscoverySettings(SettingsGroup):
         minimum=1.0,
         maximum=3600.0,
         formula="Use at least twice --remove-after, so that a single failure spans at most two windows.",
-        also="--protection-window",
     )
     stuck_after: float = setting(
         300.0,

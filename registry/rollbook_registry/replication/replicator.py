@@ -264,10 +264,6 @@ class Replication:
     def positions_to_save(self) -> dict[int, StreamPosition]:
         return self._protocol.anti_entropy.positions_to_save()
 
-    def reject_older_replicas(self, is_store_encrypted: Callable[[], bool]) -> None:
-        """Keep versions without encryption from joining for as long as the store is encrypted."""
-        self._protocol.is_store_encrypted = is_store_encrypted
-
     def report_load(self, describe_load: Callable[[], LoadReport]) -> None:
         """Include this replica's load in its pings."""
         self._protocol.describe_load = describe_load

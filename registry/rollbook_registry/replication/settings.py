@@ -66,7 +66,6 @@ class ReplicationSettings(SettingsGroup):
         minimum=0.2,
         maximum=600.0,
         formula="Use four times --peer-ping, so that a single lost packet has no effect.",
-        also="--peer-lost-after",
     )
     orphan_ttl: float = setting(
         60.0,
@@ -77,7 +76,6 @@ class ReplicationSettings(SettingsGroup):
         maximum=86400.0,
         formula="Use more than 50s, which is how long the Nacos 1.x Java client waits for an unresponsive "
         "replica.",
-        also="--orphans-hidden-after",
     )
     isolation_timeout: float = setting(
         6.0,
@@ -89,7 +87,6 @@ class ReplicationSettings(SettingsGroup):
         formula="Keep the sum of this timeout, --peer-timeout, and --heartbeat-interval below "
         "--unhealthy-after. Otherwise a replica marks clients that have failed over as unhealthy before it "
         "notices that it is isolated.",
-        also="--cut-off-after",
     )
     snapshot_after: float = setting(
         5.0,

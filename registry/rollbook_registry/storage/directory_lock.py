@@ -1,8 +1,4 @@
-"""Prevents two processes from using the same data directory.
-
-The lock also keeps versions without encryption from starting on an encrypted etcd, which they would not
-notice otherwise. In that case, the lock file moves into a directory of the same name, which they cannot open.
-"""
+"""Prevents two processes from using the same data directory."""
 
 from __future__ import annotations
 
@@ -19,7 +15,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 LOCK_FILE_NAME: Final = "lock"
-_GUARDED_FILE_NAME: Final = "the records are encrypted; this directory keeps older versions from starting"
+_NESTED_FILE_NAME: Final = "the records are encrypted; this directory keeps older versions from starting"
+"""In some existing data directories, ``lock`` is a directory that contains the lock file under this name."""
 
 
 def make_data_directory(directory: Path) -> None:
@@ -49,7 +46,7 @@ def lock_directory(directory: Path) -> Iterator[None]:
     """
     path = directory / LOCK_FILE_NAME
     if path.is_dir():
-        path /= _GUARDED_FILE_NAME
+        path /= _NESTED_FILE_NAME
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, PRIVATE_FILE_MODE)
     except OSError as error:
@@ -74,18 +71,3 @@ def lock_directory(directory: Path) -> Iterator[None]:
         yield
     finally:
         os.close(descriptor)
-
-
-def keep_out_older_versions(directory: Path, *, is_wanted: bool) -> None:
-    """Move the lock file into or out of its directory. The caller holds the lock, which follows the file."""
-    path, aside = directory / LOCK_FILE_NAME, directory / f"{LOCK_FILE_NAME}.moving"
-    if path.is_dir() == is_wanted:
-        return
-    if is_wanted:
-        path.replace(aside)
-        path.mkdir()
-        aside.replace(path / _GUARDED_FILE_NAME)
-    else:
-        (path / _GUARDED_FILE_NAME).replace(aside)
-        path.rmdir()
-        aside.replace(path)

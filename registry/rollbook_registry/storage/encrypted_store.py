@@ -20,7 +20,6 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_common.api.encryption import HISTORY_ERASED, HISTORY_PENDING, NO_KEY, EncryptionStatus
 from rollbook_registry.storage.core.codec import EncodedRecord
-from rollbook_registry.storage.core.downgrade_guard import GUARD_RECORDS
 from rollbook_registry.storage.core.encryption import (
     KEYS_FLAG,
     NO_KEYS,
@@ -141,16 +140,11 @@ class EncryptedStore(RecordStore):
 
     # --- the state record ------------------------------------------------------------------------------
 
-    async def follow_keys(self, on_state: Callable[[], None]) -> None:
-        """Switch to the first key once the replicas agree on it. Raise an error if a key is missing.
-
-        ``on_state`` is called whenever ``encryption`` may have changed.
-        """
+    async def follow_keys(self) -> None:
+        """Switch to the first key once the replicas agree on it. Raise an error if a key is missing."""
         while True:
             self._changed.clear()
             self._check_usable()
-            if self.state is not StoreState.UNKNOWN:
-                on_state()
             if self.write_key == self.keys.first_id:
                 await self._changed.wait()
                 continue
@@ -178,7 +172,6 @@ class EncryptedStore(RecordStore):
     async def write_state(self, state: EncryptionState | None) -> bool:
         """Replace or delete the state record. Return ``False`` if someone else has changed it first."""
         changes = [KeyChange(STATE_KEY, None if state is None else msgspec.json.encode(state))]
-        changes += [KeyChange(key, None if state is None else value) for key, value in GUARD_RECORDS.items()]
         try:
             await self.inner.write_batch(changes, expect={STATE_KEY: self._stored_state})
         except Problem as problem:

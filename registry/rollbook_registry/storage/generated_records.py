@@ -16,14 +16,13 @@ CLAIM_KEY: Final = f"namespace/{CLAIM_NAMESPACE}"
 IDENTITY_KEY: Final = "logout/" + "1d" * 16
 """The record that identifies the store (see `store_identity`).
 
-Earlier versions read it as an empty list of logouts. If it had its own record kind, they would report it as
-unreadable after a rollback and would refuse to import their own backups.
+It is stored as an empty list of logouts. Existing stores and backups use this key, so it must not change.
 """
 
 ACCEPTED_LOSS_KEY: Final = "logout/" + "ac" * 16
 """The record that tells running registries that etcd was emptied on purpose.
 
-Like `IDENTITY_KEY`, it is stored as a logout record so that earlier versions can read it.
+Like `IDENTITY_KEY`, it is stored as a logout record.
 """
 
 RECREATED_KEYS: Final = frozenset({CLAIM_KEY, IDENTITY_KEY, *RESERVED_KEYS})

@@ -1,11 +1,7 @@
 """Reads and writes a data directory's record of moves between SQLite and etcd.
 
-Two things are stored, and earlier versions of Rollbook handle both safely. This matters because rolling back
-a release also restores its image.
-
 The *marker* is a text file that says where the records are. It takes the name of the database's write-ahead
-log, because every version refuses to create a new database next to an existing log. A marker named after the
-database itself would also stop the registry, but it would make an earlier ``rollbook-records move`` fail.
+log, because the registry refuses to create a new database next to an existing log.
 
 The *baseline* lists the values that the database and etcd had in common at their last move, which reveals
 what each side has changed since. It is stored in extra tables of the database, so it stays with the records

@@ -272,8 +272,8 @@ class RecordService:
                 raise
             with _explain_as_failed_write():
                 stored = {key: await self._store.read_value(key) for key in expect}
-            # The stored bytes may differ only because a newer version added fields that this version does not
-            # know. In that case, retry against the stored bytes and preserve those fields.
+            # The stored bytes may differ only because the decoder normalized the record, or because a newer
+            # version added fields. In that case, retry against the stored bytes and preserve unknown fields.
             if stored == expect or [
                 self._codec.decode_record(KeyChange(*item)) for item in stored.items()
             ] != [*expected]:

@@ -5,8 +5,8 @@ saved in every backup and in the data directory. These copies are called *eviden
 ``rollbook-records`` check the store against them.
 
 A store lists its own ID first, followed by any IDs that an administrator has accepted for it, for example by
-restoring a backup. A store that has user data but no ID was written by an earlier version or restored from
-one of its backups, so it matches all evidence.
+restoring a backup. An existing store or backup can have user data but no ID. Such a store matches all
+evidence.
 
 After a move, the old store and the new store have the same ID. To tell them apart, each store also records
 when it received its records.
@@ -58,7 +58,7 @@ class Evidence(msgspec.Struct, frozen=True, omit_defaults=True):
     """Proof that this installation has had user data.
 
     Attributes:
-        installation: Its ID, or an empty string if the evidence is a backup from an earlier version.
+        installation: Its ID, or an empty string if the evidence is a backup without an ID.
         source: Where the evidence was found, for messages.
         location: The store that the registry last used, if the evidence comes from its data directory.
         placed_at: The `StoreIdentity.placed_at` of that store.

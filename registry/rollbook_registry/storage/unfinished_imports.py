@@ -4,8 +4,6 @@ An import that needs several commits creates this record with its first commit a
 The record therefore outlives an import that is killed, and it appears in every snapshot that mixes old and
 new records. Its key identifies the input, so repeating the same import removes the record. Importing another
 file removes it only with ``--replace``.
-
-Older versions log the record as unreadable and otherwise ignore it.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ take a 404 as proof that a configuration has been deleted.
 These checks run before the store opens, so they also protect the local copy of etcd. Once it is open, its
 identity is compared as well (see `store_identity`).
 
-Directories that earlier versions used have no marker and no baseline (see `move_state`). For those, the
+An existing directory can lack the marker and the baseline of its move (see `move_state`). In that case, the
 checks rely on the renamed database, the local copy of etcd, and on which of the files was written last.
 """
 

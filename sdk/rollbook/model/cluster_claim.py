@@ -1,7 +1,7 @@
 """Describes how a registry remembers which Kubernetes cluster it serves.
 
 The claim is stored as the description of a reserved Rollbook namespace, and the operator's lease ID starts
-with the ID of its cluster. Neither needs a new field, so older registries accept and preserve both.
+with the ID of its cluster.
 """
 
 from __future__ import annotations
@@ -21,5 +21,5 @@ def make_operator_lease_id(cluster_id: str, suffix: str) -> str:
 
 
 def read_operator_cluster(lease_id: str) -> str:
-    """Return the cluster ID in an operator's lease ID, or an empty string if the operator is too old."""
+    """Return the cluster ID in an operator's lease ID, or an empty string if it contains none."""
     return lease_id.rpartition(_SEPARATOR)[0]

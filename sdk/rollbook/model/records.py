@@ -209,11 +209,14 @@ def check_service_settings(settings: ServiceSettings) -> None:
         check_proxy_settings(settings.proxy)
 
 
+NO_POD: Final = "none"
+"""Marks an override that an anonymous client wrote from outside the instance's host or pod."""
+
+
 class OnlineState(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """The fields of an override that the registry restores when the instance is brought back online.
 
-    An older registry leaves this state unchanged when it edits the override, so the state is valid only if
-    its ``at`` equals the override's ``at``.
+    A stored state is valid only if its ``at`` equals the override's ``at``.
     """
 
     enabled: bool | None = None
@@ -225,18 +228,20 @@ class OnlineState(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defa
 class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """Changes to an instance that take precedence over the registered values.
 
+    ``made_at``, ``pod_at`` and ``pod_values`` belong to the stored format. Only its decoder reads them.
+
     Attributes:
         metadata: metadata to merge into the instance's own metadata.
         reason: a human-readable explanation of the override.
         at: the time of the last change, in Unix seconds.
         made_by: the role and name of the author, such as ``user:alice``, if known.
-        made_at: the value of ``at`` when ``made_by`` was set. An older registry copies both fields into its
-            own changes, so ``made_by`` is valid only if the two times are equal.
+        made_at: the value of ``at`` when ``made_by`` was set. A stored ``made_by`` is valid only if the
+            two times are equal.
         pod: the UID of the Nacos pod that the override was written for, or ``none`` if an anonymous client
             wrote it from outside the instance's host or pod. The API omits this and the following fields.
         pod_at: the value of ``at`` when ``pod`` was set, which serves the same purpose as ``made_at``.
-        pod_values: whether that pod set the weight and metadata before the instance was taken offline. Only
-            older registries write this field.
+        pod_values: whether that pod set the weight and metadata before the instance was taken offline. The
+            decoder converts this to an ``online_state``.
         online_state: the state to restore when the instance is brought back online.
     """
 

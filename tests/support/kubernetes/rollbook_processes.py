@@ -27,7 +27,7 @@ from rollbook_sidecar import app as sidecar_app
 from rollbook_sidecar.settings import SidecarSettings
 
 CONFIGURATION = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/rollbook-webhook"
-TIMES = ("--beat-interval", "1s", "--unhealthy-after", "3s", "--remove-after", "6s")
+TIMES = ("--heartbeat-interval", "1s", "--unhealthy-after", "3s", "--remove-after", "6s")
 """A fifth of the defaults, to shorten the tests."""
 
 

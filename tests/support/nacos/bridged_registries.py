@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 COMMAND = (sys.executable, "-m", "rollbook_bridge")
 
-TIMES = ("--beat-interval=1s", "--unhealthy-after=7s", "--remove-after=7s")
+TIMES = ("--heartbeat-interval=1s", "--unhealthy-after=7s", "--remove-after=7s")
 """Long enough for leases to survive a five-second pause. A bridge also waits this long for a new registry."""
 
 

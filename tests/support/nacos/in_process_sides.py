@@ -38,7 +38,7 @@ class InProcessSides(Sides):
     """Like `Sides`, but everything runs in-process unless a test calls `bridge_process`."""
 
     registry_type, bridge_type = InProcessRegistry, InProcessBridge
-    times = ("--beat-interval=1s", "--unhealthy-after=60s", "--remove-after=60s")
+    times = ("--heartbeat-interval=1s", "--unhealthy-after=60s", "--remove-after=60s")
 
     async def dry_run(self, *flags: str) -> tuple[int, str, str]:
         def run():

@@ -159,12 +159,12 @@ def form(names, label, make_fields, expected=HANDLED, **options):
 
 http(
     [
-        "GET /{healthz,readyz,cluster,drift,disagreements,rejections,metrics,namespaces,users,permissions}",
+        "GET /{healthz,readyz,cluster,drift,rejections,metrics,namespaces,users,permissions}",
         "GET /client-problems",
     ],
     quick=True,
 )
-http(["GET /{persistent-instances,definitions,overrides,settings,roles}", "GET /roles/{role}"])
+http(["GET /{persistent-instances,overrides,settings,roles}", "GET /roles/{role}"])
 http("GET /memberships", query={"name": "10.0.0.1"})
 http("GET /openapi.json")
 http(["GET /installation"])

@@ -1,8 +1,8 @@
 """Generates the OpenAPI 3.1 document from the route declarations.
 
 Schemas are derived from the msgspec types of request and response bodies, and descriptions come from
-docstrings. Generated clients name their methods and types after the operation IDs and schema names, so those
-must stay stable when the code is renamed.
+docstrings. Generated clients name their methods and types after the operation IDs and schema names, so
+renaming one of those types or an operation changes the clients too.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from aiohttp import web
 
 import rollbook
 from rollbook.errors import HTTP_STATUS_BY_CODE, PROBLEM_CONTENT_TYPE, Problem, ProblemDetails
-from rollbook_registry.api.declarations.old_names import RELEASED_OPERATION_IDS, RELEASED_SCHEMA_NAMES
 from rollbook_registry.api.declarations.route_types import JSON, ResponseSpec, Route
 
 if TYPE_CHECKING:
@@ -61,10 +60,7 @@ def add_openapi_route(routes: Sequence[Route]) -> list[Route]:
 
 def build_openapi_document(routes: Sequence[Route]) -> dict[str, Any]:
     types = [ProblemDetails, *_collect_body_types(routes)]
-    generated = msgspec.json.encode(msgspec.json.schema_components(types, ref_template=_SCHEMA_REF)).decode()
-    for name, released in RELEASED_SCHEMA_NAMES.items():
-        generated = generated.replace(f'"{name}"', f'"{released}"').replace(f'/{name}"', f'/{released}"')
-    schemas, components = msgspec.json.decode(generated)
+    schemas, components = msgspec.json.schema_components(types, ref_template=_SCHEMA_REF)
     by_type = dict(zip(map(_make_type_key, types), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
@@ -106,15 +102,14 @@ def _collect_body_types(routes: Iterable[Route]) -> list[Any]:
 
 
 def _make_type_key(type_: Any) -> str:
-    # Some generic aliases are unhashable, so the type itself cannot be a dictionary key.
+    # Some parameterized types are unhashable, so the type itself cannot be a dictionary key.
     return repr(type_)
 
 
 def _describe_operation(route: Route, get_schema: Callable[[Any], JsonSchema]) -> dict[str, Any]:
     summary, _, more = inspect.cleandoc(route.handler.__doc__ or "").partition("\n")
-    operation_id = route.operation_id or route.handler.__name__
     operation: dict[str, Any] = {
-        "operationId": RELEASED_OPERATION_IDS.get(operation_id, operation_id),
+        "operationId": route.operation_id or route.handler.__name__,
         "summary": summary.rstrip("."),
         "responses": {
             str(answer.status): _describe_response(answer, get_schema) for answer in route.responses

@@ -37,9 +37,7 @@ def parse_time(name: str, text: str, zone: tzinfo = UTC) -> float:
             return float(text)
     with contextlib.suppress(ValueError):
         if text[-1:].isalpha():
-            return time.time() - (
-                24 * parse_duration(text[:-1] + "h") if text[-1] == "d" else parse_duration(text)
-            )
+            return time.time() - parse_duration(text)
     with contextlib.suppress(ValueError, OverflowError):
         moment = datetime.fromisoformat(text)
         return moment.replace(tzinfo=moment.tzinfo or zone).timestamp()

@@ -460,8 +460,7 @@ class SessionConnection(SessionTransport):
         return self.session.describe_client(), self.client_ip
 
     def describe_split_support(self, _: ServiceKey) -> str:
-        # Older bridges announce nothing, but their role identifies them if clients are authenticated.
-        if self.follows_splits is False or self.session.client_identity.role is Role.BRIDGE:
+        if self.follows_splits is False:
             return NO_SUPPORT
         if self.follows_splits is None:
             return UNKNOWN_SUPPORT

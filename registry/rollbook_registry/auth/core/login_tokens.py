@@ -4,8 +4,8 @@
 password. Changing a password or deleting a user therefore revokes that user's tokens without the need for a
 revocation list. Only a logout, which ends a single session, is recorded (see `logout_records`).
 
-An external identity has no record, so its token lists its roles. Such a token has an issuer of its own, which
-versions without single sign-on reject.
+An external identity has no record, so its token lists its roles. Such a token has an issuer of its own, so
+that it is never mistaken for the token of a user with the same name.
 
 PyJWT is not used here, because it loads ``cryptography``, which occupies 10 MiB. Only the registry issues
 these tokens, so the algorithm is fixed, and nothing is parsed until the signature has been verified.

@@ -4,9 +4,8 @@ A role lists subjects (users, service accounts, or the pods of a Kubernetes name
 for what they can read or write). This module defines and validates the stored form. `auth.config_access`
 evaluates roles.
 
-A registry that predates service permissions reads every item of ``grants`` as a configuration grant. Grants
-that cover only services therefore have their own field, which such a registry ignores and preserves.
-Similarly, ``propose`` access is stored as ``read`` with a flag, so that older registries keep the role.
+In the stored form, every item of ``grants`` covers configurations, so grants that cover only services have
+their own field. ``propose`` access is stored as ``read`` with a flag.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ class ClientProcess(NamedTuple):
 
     Attributes:
         reloads: Whether a sidecar reloads the application after it writes a file. It is ``None`` if the
-            client is the application itself, or a sidecar that is too old to say.
+            client is the application itself.
         checks: False for a sidecar that reports its instances as healthy without checking the application.
         check_time: The seconds that a sidecar's health check needs to detect a failure.
         ip: The address of a sidecar's application, if it was configured.

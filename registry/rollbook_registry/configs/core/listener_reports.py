@@ -81,17 +81,19 @@ class TextCount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     state: str = DELIVERED
 
 
-class ListeningReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ListeningReport(msgspec.Struct, frozen=True, kw_only=True):
     """The listeners on one replica.
 
     ``counts`` covers all clients. ``clients`` lists a limited number of them, with up-to-date clients last.
-    ``disconnects`` is the result of `Disconnects.find_times`, or ``None`` if the replica predates it.
+    ``disconnects`` is the result of `Disconnects.find_times`.
     ``readers`` are the pods that have read the configuration, whether or not they are watching it.
+
+    Defaults are sent too, because the previous version takes a missing ``disconnects`` to mean unknown.
     """
 
     counts: list[TextCount] = []
     clients: list[ConfigClientState] = []
-    disconnects: dict[str, list[float]] | None = None
+    disconnects: dict[str, list[float]] = {}
     recorded_since: float = 0.0
     last_left_at: float = 0.0
     readers: list[ConfigClientState] = []

@@ -10,7 +10,7 @@ clients. Each of these is stored as three kinds of records, which are written to
   version.
 
 A proposal is stored like a gray release named ``proposal``, but has no rule, history, or tombstone. That name
-is not a valid gray name, so no request can select it, and registries that predate proposals skip its records.
+is not a valid gray name, so no request can select it.
 """
 
 from __future__ import annotations
@@ -67,7 +67,6 @@ class HistoryKey(NamedTuple):
 class GrayRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict=True):
     """Selects the clients of a gray release, by IP address, by tag, or by client ID.
 
-    A registry that predates ``clients`` ignores the field, so those clients receive the regular version.
     ``is_staged`` is true if the release is a step of a rollout that the CLI runs.
     """
 
@@ -93,9 +92,8 @@ class GrayRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, di
 class Annotation(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """The reason for a change.
 
-    An older replica that does not recognize annotations copies the previous one into each version that it
-    publishes. ``version`` records which version the annotation was written for, so that such a copy can be
-    ignored.
+    ``version`` is the version that the annotation was written for. A stored record can contain a copy of the
+    annotation of a previous version, which is ignored.
 
     Attributes:
         proposed_by: The author of the proposal that was published as this version.

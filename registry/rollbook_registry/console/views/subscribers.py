@@ -65,7 +65,7 @@ def combine_reports(reports: Mapping[int, SubscriberReport | None]) -> Subscribe
         current=sum(report.current for report in answered.values()),
         callers=[CallerCount(service, count) for service, count in callers.most_common(MAX_CALLERS)],
         split_callers=[each for report in answered.values() for each in report.split_callers][:MAX_CALLERS],
-        split_caller_count=sum(report.split_caller_count or 0 for report in answered.values()),
+        split_caller_count=sum(report.split_caller_count for report in answered.values()),
         replicas=len(reports),
         silent_replicas=sorted(reports.keys() - answered.keys()),
     )

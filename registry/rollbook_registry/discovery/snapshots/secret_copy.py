@@ -40,10 +40,6 @@ if TYPE_CHECKING:
 log = structlog.get_logger("rollbook.registry")
 
 SNAPSHOT_KEY: Final = "snapshot.xz"
-_INCOMPLETE_KEY: Final = "incomplete-services.json"
-"""Older registries require this key. Its value is an empty list in the final save, and ``null`` otherwise."""
-_OBSOLETE_KEY: Final = "providers.json.xz"
-"""Older registries prefer this key if it exists. Each save deletes it, so they cannot load stale data."""
 
 MAX_SECRET_BYTES: Final = 1024 * 1024
 """The limit that Kubernetes sets for the data of a Secret."""
@@ -123,25 +119,24 @@ class SnapshotCopy:
             yield
         finally:
             await stop_task(task)
-            await self._save_copy(is_final=True)
+            await self._save_copy()
 
     async def _save_after_changes(self) -> None:
         while True:
             self._changed.clear()
-            await self._save_copy(is_final=False)
+            await self._save_copy()
             await asyncio.sleep(SAVE_INTERVAL)
             if not self.failure:
                 await wait_for_event(self._changed, REFRESH_INTERVAL - SAVE_INTERVAL)
 
-    async def _save_copy(self, *, is_final: bool) -> None:
+    async def _save_copy(self) -> None:
         """Save the copy. If it does not fit, remove the outdated copy instead."""
-        incomplete = b"[]" if is_final else b"null"
-        compressed = await self._compress_snapshot(limit=MAX_SECRET_BYTES - len(incomplete))
+        compressed = await self._compress_snapshot(limit=MAX_SECRET_BYTES)
         if compressed is None:
             data = None
             failure = f"the instances do not fit into the Secret {self._secret}"
         else:
-            data = {SNAPSHOT_KEY: compressed, _INCOMPLETE_KEY: incomplete, _OBSOLETE_KEY: None}
+            data = {SNAPSHOT_KEY: compressed}
             failure = ""
         try:
             async with asyncio.timeout(API_TIMEOUT), ApiServerClient.in_cluster() as api:

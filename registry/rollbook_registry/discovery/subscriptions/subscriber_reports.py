@@ -59,13 +59,14 @@ class ClientSubscription(msgspec.Struct, frozen=True, kw_only=True, omit_default
     is_private: bool = False
 
 
-class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True):
     """A summary of the subscribers on one replica, of which ``current`` out of ``total`` are up to date.
 
     ``subscribers`` is a truncated list that starts with the subscribers that are behind. ``callers`` lists
     the services that account for the most subscribers. ``split_callers`` is a truncated list of the
-    ``split_caller_count`` subscribers that are not known to follow traffic splits. Older replicas omit that
-    count.
+    ``split_caller_count`` subscribers that are not known to follow traffic splits.
+
+    Defaults are sent too, because the previous version takes a missing count to mean unknown.
     """
 
     total: int = 0
@@ -73,7 +74,7 @@ class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     subscribers: list[SubscriberProgress] = []
     callers: list[CallerCount] = []
     split_callers: list[SplitCaller] = []
-    split_caller_count: int | None = None
+    split_caller_count: int = 0
 
 
 class SubscriberReporter:

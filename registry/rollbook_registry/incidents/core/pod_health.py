@@ -79,7 +79,7 @@ class PodHealthTable:
         is_current = self._is_current(now)
         for uid in uids:
             if is_current and uid in self._pods:
-                # An older replica would reject a report that includes the details.
+                # Rollouts do not use the details, which would make the report much larger.
                 report.pods[uid] = msgspec.structs.replace(self._pods[uid], details=None)
             if uid in self._failed_at:
                 report.failed_ago[uid] = now - self._failed_at[uid]

@@ -54,9 +54,6 @@ class FailingWorkload(msgspec.Struct, frozen=True, kw_only=True):
     latest: float
     count: int
     pods: list[FailingPod]
-    # Older replicas require these fields.
-    ready_at: float = 0.0
-    created_at: float = 0.0
 
 
 class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):

@@ -90,7 +90,7 @@ class _Workload:
     failure: FailingWorkload | None = None
 
     def find_latest_start(self, before: float = math.inf) -> float:
-        starts = (*self.starts.values(), *map(_get_start, self.on_probation.values()))
+        starts = (*self.starts.values(), *(each.started_at for each in self.on_probation.values()))
         return max((each for each in starts if each < before), default=0.0)
 
     def count_cleared_revisions(self) -> int:
@@ -305,25 +305,19 @@ def _record_starts(workload: _Workload, live: set[str], healthy: dict[str, PodDe
     proven = [details for uid, details in workload.on_probation.items() if uid not in live]
     workload.on_probation = {}
     for uid, details in healthy.items():
-        if details.has_probe or now >= _get_start(details) + _PROBATION:
+        if details.has_probe or now >= details.started_at + _PROBATION:
             proven.append(details)
         else:
             workload.on_probation[uid] = details
     starts = workload.starts
     for details in proven:
-        starts[details.revision] = max(starts.pop(details.revision, 0.0), _get_start(details))
+        starts[details.revision] = max(starts.pop(details.revision, 0.0), details.started_at)
     for revision in list(starts)[:-_MAX_REVISIONS]:
         del starts[revision]
 
 
-def _get_start(details: PodDetails) -> float:
-    return details.started_at or details.created_at  # An older operator does not report the start.
-
-
 def _list_differences(old: str, new: str) -> tuple[str, ...]:
     parts = set(old.split(",")) ^ set(new.split(","))
-    if not all("=" in each for each in parts):
-        return ("pod template",)  # An older operator reports a single hash.
     return tuple(sorted({each.partition("=")[0] for each in parts}))
 
 

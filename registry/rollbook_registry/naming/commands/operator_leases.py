@@ -46,7 +46,7 @@ class OperatorCommands:
     def check_operator_cluster(self, lease: LeaseId) -> None:
         """Reject an operator from another cluster, whose epoch would otherwise displace the current one."""
         claim, cluster = self._records.namespaces.get(CLAIM_NAMESPACE), read_operator_cluster(lease)
-        if claim is not None and cluster not in {"", claim.description}:
+        if claim is not None and cluster != claim.description:
             raise Problem(
                 "forbidden",
                 f"the registry serves another Kubernetes cluster ({claim.description}); give this cluster "
@@ -60,7 +60,7 @@ class OperatorCommands:
                 "epoch_superseded",
                 f"operator epoch {epoch} has been superseded by epoch {self.epoch}",
                 field="epoch",
-                accepted=f"at least {self.epoch}",  # older operators read the number
+                accepted=f"at least {self.epoch}",
                 limit=self.epoch,
             )
 

@@ -126,7 +126,7 @@ class ReplicatedWriteCommands:
         """Return whether a write raced with the deregistration of its instance.
 
         This applies only during `DEREGISTRATION_GRACE`, because the origin may keep the lease. For example,
-        older versions ignore ``deregistered_order``, and a replica that restarts can reuse an ``order``.
+        a replica that restarts can reuse an ``order``.
         """
         if not write.put or write.id in self._leases.by_id:
             return False

@@ -105,8 +105,7 @@ class NacosPod(msgspec.Struct, frozen=True):
     @property
     def started_at(self) -> float:
         """When the application's container started, or infinity if it is not running."""
-        # An older operator reports only the time of the pod's creation.
-        times = self.report.entry.metadata.get(STARTED_KEY, str(self.created_at)).split(",")
+        times = self.report.entry.metadata.get(STARTED_KEY, "").split(",")
         return min((float(each) for each in times if each.isdecimal()), default=math.inf)
 
     @property

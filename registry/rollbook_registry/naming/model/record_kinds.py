@@ -13,7 +13,10 @@ from rollbook.model.limits import check_fraction, check_length
 from rollbook.model.proxy_settings import check_proxy_settings
 from rollbook.model.records import (
     MIN_CHECK_INTERVAL,
+    NACOS_OVERRIDE_REASON,
+    NO_POD,
     Check,
+    OnlineState,
     PersistentInstance,
     ServiceSettings,
     check_cluster_settings,
@@ -123,6 +126,25 @@ def _check_stored_instance(ref: EntryRef, definition: PersistentInstance) -> Non
         )
 
 
+def _normalize_override(override: Override) -> Override:
+    """Clear the fields that do not describe the override's last change, and convert ``pod_values``.
+
+    A registry preserves the fields that it does not know, so a stored author, pod, or online state can be
+    left over from a previous change. Each of them is therefore stored with the time of its own change.
+    """
+    if override.made_by and override.made_at != override.at:
+        override = msgspec.structs.replace(override, made_by="", made_at=0.0)
+    if override.pod and override.pod_at != override.at:
+        override = msgspec.structs.replace(override, pod="", pod_at=None)
+    state = override.online_state
+    if state is not None and state.at != override.at:
+        state = None
+    is_offline_pod = override.enabled is False and override.pod not in {"", NO_POD}
+    if state is None and override.pod_values and is_offline_pod:
+        state = OnlineState(reason=NACOS_OVERRIDE_REASON, at=override.at)
+    return msgspec.structs.replace(override, online_state=state, pod_values=False)
+
+
 def _check_stored_override(_: EntryRef, override: Override) -> None:
     if override.weight is not None:
         check_weight(override.weight)
@@ -177,6 +199,7 @@ OVERRIDES: Final = RecordKind(
     model=Override,
     format_key=_format_instance_key,
     parse_key=_parse_instance_key,
+    normalize=_normalize_override,
     check_stored=_check_stored_override,
     check_limits=_check_override_limits,
 )

@@ -43,10 +43,10 @@ CreatedRecord = PersistentInstance | ServiceSettings | Namespace
 def is_administrator_record(record: CreatedRecord) -> bool:
     """Return whether an administrator or the operator, rather than a Nacos client, created the record.
 
-    Records written by version 0.1.0 do not name their creator. Such a record is attributed to an
-    administrator if it contains something that the Nacos APIs of that version could not write: the operator's
-    marker, a health check, load balancing settings, quotas, or service settings without ``ephemeral``. Any
-    other record may have come from a Nacos client, so Nacos clients can still change it.
+    A stored record does not always name its creator. Such a record is attributed to an administrator if it
+    contains something that no Nacos client has ever stored without a creator: the operator's marker, a health
+    check, load balancing settings, quotas, or service settings without ``ephemeral``. Any other record may
+    have come from a Nacos client, so Nacos clients can still change it.
     """
     if record.made_by:
         return record.made_by.partition(":")[0] in {ADMINISTRATOR_CREATOR, OPERATOR_CREATOR}
@@ -60,15 +60,10 @@ def is_administrator_record(record: CreatedRecord) -> bool:
             return record.max_services is not None or record.max_instances is not None
 
 
-def get_override_author(override: Override) -> str:
-    """Return ``made_by``, unless an older replica has copied it from an earlier version of the override."""
-    return override.made_by if override.made_at == override.at else ""
-
-
 def override_creator_role(override: Override) -> str:
     """Return the author's role. If the author is unknown, infer the role from the API that was used."""
-    if author := get_override_author(override):
-        return author.partition(":")[0]
+    if override.made_by:
+        return override.made_by.partition(":")[0]
     return ANONYMOUS_CREATOR if override.reason == NACOS_OVERRIDE_REASON else ADMINISTRATOR_CREATOR
 
 
@@ -90,7 +85,7 @@ def has_administrator_values(override: Override) -> bool:
 
 def describe_override_creator(override: Override, *, with_name: bool = False) -> str | Phrase:
     """Describe the author. Anonymous readers can see the kind of author, but not the name."""
-    role, author = override_creator_role(override), get_override_author(override)
+    role, author = override_creator_role(override), override.made_by
     if with_name and author and role != ANONYMOUS_CREATOR:
         return author.partition(":")[2]
     return _CREATOR_DESCRIPTIONS.get(role, f"a {role}")
@@ -103,7 +98,7 @@ def anonymous_creator_address(record: CreatedRecord) -> str:
 
 
 async def warn_of_unowned_records(durable_records: DurableRecords) -> None:
-    """Warn about records that Nacos clients can change because version 0.1.0 did not store their creator."""
+    """Warn about records that Nacos clients can change because they do not name their creator."""
     records: list[CreatedRecord] = [
         *durable_records.persistent_instances.values(),
         *durable_records.service_settings.values(),

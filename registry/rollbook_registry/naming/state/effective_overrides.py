@@ -16,8 +16,8 @@ counterparts, because Nacos treats them as separate instances. An override whose
 to its own key. A persistent instance has no counterparts.
 
 A write normally stores the override under the requested key and deletes the overrides of its counterparts.
-However, a port can end up with several overrides after a conditional write, concurrent creations, or a write
-by an older registry. The following rules determine the result:
+However, a port can end up with several overrides after a conditional write, concurrent creations, or an
+import. The following rules determine the result:
 
 1. The override under the instance's own key takes precedence. It is ignored if it was not meant for this
    instance, for example if it was written for an earlier pod at the same address (see `select_override`).

@@ -180,6 +180,6 @@ def _measure_metadata(listed: ListedInstances) -> int:
 
 
 def _find_machine(lease_entry: LeaseEntry) -> Machine:
-    # An older registry does not record a registrant that has connected from the entry's own address.
+    # A stored snapshot can omit a registrant that has connected from the entry's own address.
     source = get_registrant_address(lease_entry.registrant) or lease_entry.entry.ip
     return Machine(source, lease_entry.private_to or ())

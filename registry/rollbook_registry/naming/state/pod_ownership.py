@@ -11,9 +11,10 @@ about the pod and the override.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
+from rollbook.model.records import NO_POD
 from rollbook_registry.naming.model.registrants import is_unverified
 
 if TYPE_CHECKING:
@@ -21,9 +22,6 @@ if TYPE_CHECKING:
     from rollbook.model.records import Override
     from rollbook_registry.naming.model.leases import LeaseEntry
     from rollbook_registry.naming.state.entry_groups import EntryGroups
-
-NO_POD: Final = "none"
-"""Marks an override that an anonymous client wrote from outside the instance's host or pod."""
 
 
 def find_relayed_pod(groups: EntryGroups, ref: EntryRef) -> str:
@@ -80,16 +78,11 @@ def make_outsider_error(ip: str) -> Problem:
     )
 
 
-def get_override_pod(override: Override) -> str:
-    """Return ``override.pod``, or an empty string if an older registry has since changed the override."""
-    return override.pod if override.pod_at == override.at else ""
-
-
 def get_overridden_pod(ref: EntryRef, override: Override | None) -> str:
     """Return the pod UID in the override or in its key, or an empty string if neither contains a UID."""
     if override is None:
         return ""
-    pod = ref.owner or get_override_pod(override)
+    pod = ref.owner or override.pod
     return "" if pod == NO_POD else pod
 
 
@@ -101,7 +94,7 @@ def select_override(
     When a pod makes the request, pass its UID as ``pod``. The override is then checked against that pod
     instead of the current registration, because the pod may not have registered its instance yet.
     """
-    intended_pod = get_override_pod(stored) if stored is not None else ""
+    intended_pod = stored.pod if stored is not None else ""
     if not intended_pod:
         return stored
     if intended_pod != NO_POD:

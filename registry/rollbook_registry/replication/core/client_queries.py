@@ -1,8 +1,8 @@
 """Queries the other replicas about their clients, such as the subscribers of a service.
 
 Each replica knows only the clients that are connected to it, so a cluster-wide view requires asking every
-peer. Older replicas ignore queries that they do not recognize, so callers must use a timeout and accept
-partial results.
+peer. A peer may be down or may not recognize a query, so callers must use a timeout and accept partial
+results.
 """
 
 from __future__ import annotations

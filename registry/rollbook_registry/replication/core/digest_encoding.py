@@ -20,8 +20,8 @@ DIGESTED_FIELDS: Final[dict[type[msgspec.Struct], str]] = {
 }
 """The fields that digests cover, which are those that every version knows.
 
-Never add a field here. An older replica drops fields that it does not know, so it would compute a different
-digest for the same record.
+Never add a field here. During a rolling upgrade, some replicas drop the fields that they do not know, so they
+would compute a different digest for the same record.
 """
 
 

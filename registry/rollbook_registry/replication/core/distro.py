@@ -146,7 +146,6 @@ class DistroProtocol:
         self.store_lag = StoreLag(self.membership, rng)
         self.describe_load: Callable[[], LoadReport | None] = lambda: None
         self.on_peer_time: Callable[[int], None] = lambda _: None
-        self.is_store_encrypted: Callable[[], bool] = lambda: False
 
     # --- state -----------------------------------------------------------------------------------------
 
@@ -358,11 +357,6 @@ class DistroProtocol:
         if hello.proto > PROTOCOL_VERSION + 1:
             return RefusalReason.PROTO_TOO_NEW
         if peer.boot not in {"", hello.boot} and self.membership.hears_peer(peer.ordinal, now):
-            return RefusalReason.ORDINAL_TAKEN
-        # An older version cannot read an encrypted store, and this is the only reason that keeps it from
-        # becoming ready. A replica that is still starting may need its data to recover from a full rollback.
-        is_joining = self.rank.serves and peer.boot != hello.boot
-        if is_joining and not hello.supports_encryption and self.is_store_encrypted():
             return RefusalReason.ORDINAL_TAKEN
         return None
 

@@ -35,7 +35,7 @@ MERGE_RULES_VERSION: Final = 8
 """Version of the rules that merge entries into instance lists.
 
 Increment it whenever the same entries would produce different lists. Replicas with different versions do not
-compare their lists. A peer that reports no version uses version 1.
+compare their lists.
 """
 
 PODS_ORIGIN: Final = -1
@@ -90,7 +90,11 @@ class PeerMessage(
 
 
 class Hello(PeerMessage, frozen=True, kw_only=True):
-    """Identifies the sender on a new connection. It is repeated until the peer's pings confirm receipt."""
+    """Identifies the sender on a new connection. It is repeated until the peer's pings confirm receipt.
+
+    ``supports_encryption`` is always sent as true and never read. While the store is encrypted, a replica of
+    the previous version rejects any peer that omits it.
+    """
 
     proto: int
     ordinal: int
@@ -114,8 +118,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         request: A random number if the sender lags and is asking for a witness, and otherwise 0.
         witnessed: The requests that the sender had received before it last reached etcd.
         is_outdated: Whether the sender is out of service because of its store.
-        reason: Why the sender is out of service, as an `OutOfService` value. Older replicas omit this field,
-            because their only reason is ``behind_store``.
+        reason: Why the sender is out of service, as an `OutOfService` value.
         has_agreed: Whether the sender has ever seen a peer that uses the same store.
         outdated_peers: The replicas that were outdated and have not caught up, even if they have restarted.
     """
@@ -168,7 +171,7 @@ class PeerPing(PeerMessage, frozen=True, kw_only=True, tag="ping"):
         pods: A digest of the sender's terminating and fenced pods.
         time: The sender's hybrid time in milliseconds.
         store: The sender's position in etcd, if it has one to compare.
-        load: The sender's clients. Older replicas do not report them.
+        load: The sender's clients.
         overloaded_ports: The ports on which the sender has recently turned clients away.
     """
 

@@ -16,7 +16,7 @@ that their configurations are gone, and its first write would make the peers dis
 A replica that has no records at all, because it started without a local copy during an outage, leaves service
 only if a peer has records. Otherwise, service discovery would stop along with etcd.
 
-The requests and their answers travel in pings. Older replicas send neither, so they are never witnesses.
+The requests and their answers travel in pings.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class StoreLag:
 
         # An outdated replica forgets its state when it restarts, so its peers remember it.
         for ordinal, report in reports.items():
-            if report.is_outdated and report.reason in {"", OutOfService.BEHIND_STORE}:
+            if report.is_outdated and report.reason == OutOfService.BEHIND_STORE:
                 self._outdated_peers.add(ordinal)
             elif report.cluster and not report.failure:
                 self._outdated_peers.discard(ordinal)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.core.record_kind import RecordKind
 
 RECORD_FORMAT: Final = 1
-"""Increment this only if older versions would misinterpret a value. New fields with defaults are safe."""
+"""Increment this only if the previous version would misread a value. New fields with defaults are safe."""
 
 
 class UnreadableRecord(NamedTuple):
@@ -127,7 +127,7 @@ class RecordCodec:
             raise UnreadableRecordError(UnreadableReason.BAD_KEY, problem.detail, problem.accepted) from None
         if change.value is None:
             return kind.change(key, None)
-        record = _decode_value(change.value, kind.model)
+        record = kind.normalize(_decode_value(change.value, kind.model))
         try:
             kind.check_stored(key, record)
         except Problem as problem:

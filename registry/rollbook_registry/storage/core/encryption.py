@@ -32,7 +32,6 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook_common.api.encryption import HISTORY_PENDING, NO_KEY, clean_key_line
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, decode_text
-from rollbook_registry.storage.core.downgrade_guard import GUARD_RECORDS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -63,7 +62,11 @@ _CIPHERTEXT_START: Final = _HEADER_BYTES + _NONCE_BYTES
 OVERHEAD: Final = _CIPHERTEXT_START + 16
 
 STATE_KEY: Final = ".encryption"
-RESERVED_KEYS: Final = frozenset({STATE_KEY, *GUARD_RECORDS})
+_GUARD_KEY: Final = (
+    "user/.the records are encrypted; upgrade Rollbook, and disable encryption before you roll back"
+)
+"""A record that existing stores can contain. It has no effect, and must not be mistaken for a user."""
+RESERVED_KEYS: Final = frozenset({STATE_KEY, _GUARD_KEY})
 """The records that mark a store as encrypted. They are neither encrypted nor exported."""
 
 

@@ -38,6 +38,10 @@ class UnreadableRecordError(Exception):
         self.accepted = accepted
 
 
+def _keep_record(record: RecordT) -> RecordT:
+    return record
+
+
 def _accept_any(*_: Any) -> None:
     pass
 
@@ -52,6 +56,7 @@ class RecordKind(Generic[KeyT, RecordT]):
         change: The named tuple that represents a change to a record.
         format_key: Formats a key as the segments that follow ``name``.
         parse_key: The inverse of ``format_key``. Raises `Problem` unless the key is in canonical form.
+        normalize: Converts a decoded record from any stored shape to the one that the registry writes.
         check_stored: Raises `Problem` if the registry cannot use the record.
         check_limits: Raises `Problem` if the API would reject the record. Only imports call it.
         nested_models: Nested models whose unknown fields are preserved when the record is updated.
@@ -66,6 +71,7 @@ class RecordKind(Generic[KeyT, RecordT]):
     model: type[RecordT]
     format_key: Callable[[KeyT], str]
     parse_key: Callable[[list[str]], KeyT]
+    normalize: Callable[[RecordT], RecordT] = _keep_record
     check_stored: Callable[[KeyT, RecordT], object] = _accept_any
     check_limits: Callable[[RecordT], object] = _accept_any
     nested_models: tuple[type[msgspec.Struct], ...] = ()

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 APPLICATION_ID: Final = 0x526C626B  # "Rlbk", stored in the SQLite file header
 SCHEMA_VERSION: Final = 1
 ENCRYPTED_SCHEMA_VERSION: Final = 2
-"""The version of a file that contains `STATE_KEY`. Older versions refuse to open such a file."""
+"""The version of a file that contains `STATE_KEY`."""
 
 BUSY_TIMEOUT: Final = 1.0
 MAX_PATH_BYTES: Final = 500

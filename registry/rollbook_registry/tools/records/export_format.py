@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.core.encryption import KeyRing
 
 EXPORT_FORMAT: Final = 1
-"""Increment this only if older versions would misinterpret an export."""
+"""Increment this only if the previous version would misinterpret an export."""
 
 MAX_REPORTED_LINES: Final = 10
 
@@ -74,7 +74,7 @@ class ExportEncoder:
         return _escape_non_ascii(msgspec.json.encode(line).decode()).encode() + b"\n"
 
     def encode_closing_line(self) -> bytes:
-        # The format version goes in ``key`` and ``value``, which older parsers ignore in the closing line.
+        # The closing line stores the format version in ``key`` and ``value``.
         line = _ExportLine(key="format", value=Raw(b"%d" % EXPORT_FORMAT), records=self.count)
         line.installation = self.installation
         return msgspec.json.encode(line) + b"\n"
@@ -189,7 +189,7 @@ class ExportReader:
             raise Problem("bad_value", f"duplicate key {line.key}: each key must appear only once")
         key, value = sys.intern(line.key), self._read_line_value(line)
         self._keys.add(key)
-        if key == IDENTITY_KEY:  # After a rollback, an earlier version exports it as an ordinary record.
+        if key == IDENTITY_KEY:  # Some existing exports contain it as an ordinary record.
             self.installation = decode_identity(value).own_id
             return None
         if not self._keep_unreadable:

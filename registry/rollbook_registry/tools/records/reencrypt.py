@@ -63,7 +63,7 @@ async def reencrypt_records(
                 continue
 
             if state is not None and first == NO_KEY:
-                # No encrypted record is left, so remove the marks that keep older versions out of the store.
+                # No encrypted record is left, so the store no longer needs to be marked as encrypted.
                 await store.write_state(None)
                 continue
 

@@ -45,14 +45,32 @@ def test_wildcard_host_becomes_ipv6_in_an_ipv6_kubernetes_cluster(run):
 
 
 def test_environment_variables_are_equivalent_to_flags(run):
-    timings = ["--unhealthy-after", "2s", "--remove-after", "4s", "--beat-interval", "500ms"]
+    timings = ["--unhealthy-after", "2s", "--remove-after", "4s", "--heartbeat-interval", "500ms"]
     by_flags = run(*timings, "--data-dir", "/d")[1]
     assert by_flags.unhealthy_after == 2.0
     by_environment = run(
-        ROLLBOOK_UNHEALTHY_AFTER="2", ROLLBOOK_REMOVE_AFTER="4000ms", ROLLBOOK_BEAT_INTERVAL="0.5s",
+        ROLLBOOK_UNHEALTHY_AFTER="2", ROLLBOOK_REMOVE_AFTER="4000ms", ROLLBOOK_HEARTBEAT_INTERVAL="0.5s",
         ROLLBOOK_DATA_DIR="/d",
     )[1]  # fmt: skip
     assert by_environment == by_flags
+
+
+@pytest.mark.parametrize(
+    ("variable", "meant"),
+    [
+        ("ROLLBOOK_BEAT_INTERVAL", "ROLLBOOK_HEARTBEAT_INTERVAL"),
+        ("ROLLBOOK_CUT_OFF_AFTER", "ROLLBOOK_ISOLATION_TIMEOUT"),
+        ("ROLLBOOK_PROTECTION_SHARE", "ROLLBOOK_SELF_PRESERVATION_SHARE"),
+    ],
+)
+def test_replaced_variable_is_rejected_with_its_replacement(run, variable, meant):
+    result, settings = run(**{variable: "1"})
+    assert (result.exit_code, settings) == (2, None)
+    assert f"unknown environment variable {variable}; did you mean {meant}?" in result.output
+
+
+def test_replaced_variable_of_another_program_is_ignored(run):
+    assert run(ROLLBOOK_EJECT_TIME="1s")[0].exit_code == 0
 
 
 @pytest.mark.parametrize(
@@ -68,7 +86,7 @@ def test_environment_variables_are_equivalent_to_flags(run):
         (["--max-entries", "0"], "--max-entries", "an integer between 1 and"),
         (["--operator-account", "operator"], "--operator-account", "NAMESPACE/NAME"),
         (["--unhealthy-after", "40s"], "--unhealthy-after", "at most --remove-after (30 s)"),
-        (["--beat-interval", "15s"], "--heartbeat-interval", "less than --unhealthy-after (15 s)"),
+        (["--heartbeat-interval", "15s"], "--heartbeat-interval", "less than --unhealthy-after (15 s)"),
         (
             ["--host", "0.0.0.0"],
             "--host",

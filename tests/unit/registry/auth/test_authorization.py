@@ -154,7 +154,7 @@ def find_allowed(check):
         (Namespace(made_by="administrator:nacos"), True),
         (Namespace(made_by="operator:rollbook/operator"), True),
         (Namespace(made_by="user:u", max_services=1), False),
-        # Records from version 0.1.0 do not name their creator.
+        # Stored records do not always name their creator.
         (Namespace(), False),
         (Namespace(max_services=1), True),
         (Namespace(max_instances=1), True),
@@ -186,8 +186,6 @@ def test_nacos_clients_cannot_change_the_records_of_administrators(record, is_pr
         (Override(weight=2.0, made_by="pod:shop/default"), {}, NACOS | {POD}),
         (Override(weight=2.0, made_by="anonymous:10.0.0.7"), {}, NACOS | {POD}),
         (Override(weight=2.0, reason=NACOS_OVERRIDE_REASON), {}, NACOS | {POD}),
-        # An older replica has replaced this override, but kept the name of the previous author.
-        (Override(weight=2.0, made_by="anonymous:10.0.0.7", made_at=1.0, at=2.0), {}, set()),
     ],
 )
 def test_author_of_an_override_determines_who_can_change_it(override, options, allowed):

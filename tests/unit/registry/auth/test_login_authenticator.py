@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 PASSWORD = "correct horse"
 ADDRESS = {"ip": "10.0.0.1", "port": 8080}
 INSTANCES = "/services/orders/instances"
-READS = ("/services", "/services/orders", "/definitions", "/settings", "/events", "/openapi.json")
+READS = ("/services", "/services/orders", "/persistent-instances", "/settings", "/events", "/openapi.json")
 
 
 @pytest.fixture

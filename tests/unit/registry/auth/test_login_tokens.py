@@ -1,4 +1,4 @@
-"""Compares login tokens with those of PyJWT, which older replicas use."""
+"""Compares login tokens with those of PyJWT."""
 
 from __future__ import annotations
 

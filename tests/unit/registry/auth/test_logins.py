@@ -931,7 +931,7 @@ async def test_an_external_identity_is_not_the_local_user_of_the_same_name(rig):
     assert (
         await expect_problem(rig.logins.users.update_user("root", by=identity, password=SECRET))
     ).code == "forbidden"
-    # Older replicas accept only this issuer.
+    # This issuer is reserved for the tokens of users.
     assert jwt.decode(token, options={"verify_signature": False})["iss"] != "rollbook/nacos"
 
 

@@ -6,7 +6,6 @@ import itertools
 import json
 from urllib.parse import urlencode
 
-import msgspec
 import pytest
 from tests.support.configs.manifests import Cli
 from tests.support.console.html_client import visitor
@@ -21,7 +20,6 @@ from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.discovery import override_writer
 from rollbook_registry.naming.model.leases import LeaseKind
-from rollbook_registry.naming.model.record_kinds import OverrideChange
 
 pytestmark = pytest.mark.slow
 
@@ -356,20 +354,6 @@ async def test_next_pod_at_the_same_address_does_not_inherit_an_override(kuberne
     await register_pod(kubernetes, "other pod", "u2")
     [successor] = (await kubernetes.registry.request("GET", "/services/orders"))[1]["instances"]
     assert successor.get("enabled", True)
-
-
-async def test_pod_cannot_undo_an_administrators_change_on_an_older_replica(kubernetes):
-    instance = await register_pod(kubernetes, "pod", "u1")
-    assert await kubernetes.is_allowed("pod", ("POST", f"{instance}/offline", None))
-    [(ref, override)] = kubernetes.registry.catalog.durable_records.overrides.items()
-    # An older replica updates the fields that it knows and copies the others.
-    changed = msgspec.structs.replace(override, reason="disk swap", at=override.at + 1)
-    await kubernetes.registry.server.record_service.write_records(OverrideChange(ref, changed))
-    assert not await kubernetes.is_allowed("pod", ("POST", f"{instance}/online", None))
-    _, shown, _ = await kubernetes.registry.request(
-        "GET", f"{instance}/override", token=kubernetes.tokens["root"]
-    )
-    assert "made_by" not in shown["override"]
 
 
 @pytest.mark.parametrize("service_roles", [False, True])

@@ -558,7 +558,7 @@ async def test_a_nacos_resource_covers_its_types(harness, resource, service, con
     assert (await harness.send("ann", "GET", "/configs/orders?namespace=dev"))[0] == config
 
 
-def test_stored_roles_are_compatible_with_older_versions():
+def test_stored_roles_keep_service_grants_in_their_own_field():
     old = b'{"users":["ann"],"grants":[{"access":"read","namespace":"dev"}]}'
     assert RECORD_CODEC.encode_record(RECORD_CODEC.decode_record(KeyChange("role/team", old))).value == old
     role = RoleRecord(service_grants=(ServiceGrant(access="write"),))

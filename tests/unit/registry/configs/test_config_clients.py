@@ -94,7 +94,7 @@ async def test_clients_of_all_replicas_are_listed(tmp_path, monkeypatch):
         found = await clients(first)
         assert (found["total"], found["current"], found["silent_replicas"]) == (3, 3, [2])
         assert sorted(client["replica"] for client in found["clients"]) == [0, 1, 1]
-        # Simulate a replica that runs the first release, which ignores client queries.
+        # Simulate a replica that does not answer client queries.
         second.replication._protocol.client_queries.handle_request = lambda *_: None
         monkeypatch.setattr("rollbook_registry.api.http.configs.clients.REPLICA_TIMEOUT", 0.1)
         found = await clients(first)

@@ -87,7 +87,7 @@ async def test_the_clients_of_other_replicas_are_considered(registry):
         (watching, ListeningReport(counts=[TextCount(clients=1)]), (0, [])),
         (watching, None, (0, [1])),
         (None, None, (0, [1])),
-        (PodDeliveries(), ListeningReport(), (0, [1])),  # an older replica
+        (PodDeliveries(), ListeningReport(), (0, [1])),  # a replica with too many to list
     ):
         replication = AsyncMock(ordinal=0)
         replication.ask_deliveries.return_value = {1: deliveries}

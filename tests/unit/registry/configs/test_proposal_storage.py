@@ -1,13 +1,11 @@
-"""Proposals with listeners, limits, several replicas, backups, and an older version of the registry."""
+"""Proposals with listeners, limits, several replicas, and backups."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import json
 import random
 
-import aiohttp
 import pytest
 from click.testing import CliRunner
 from tests.support.configs.config_center import (
@@ -17,22 +15,16 @@ from tests.support.configs.config_center import (
     open_config_center,
     open_replica,
 )
-from tests.support.registry.logins import SECRET, start_with_users
-from tests.support.registry.servers import starter
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 from tests.support.timeouts import until
-from tests.unit.registry.storage.test_encryption_rollback import old
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.configs.core import proposal_rules
 from rollbook_registry.configs.core.records import VersionKey, find_unreadable_configs
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.tools.records import cli as records_cli
-
-__all__ = ["old"]
 
 pytestmark = pytest.mark.slow
 
@@ -153,41 +145,3 @@ async def test_a_backup_contains_the_proposal(tmp_path):
     async with open_config_center(restored) as center:
         assert await center.proposals.describe(KEY, UNRESTRICTED_CLIENT) == proposal
         assert await center.read_config(KEY) is None
-
-
-async def test_an_older_registry_serves_no_draft_and_treats_proposers_as_readers(old, tmp_path):
-    role = RoleRecord(users=("ann",), grants=(Grant(access="read", propose=True),))
-    async with starter(tmp_path) as start:
-        server = (await start_with_users(start)).server
-        await server.roles._record_service.write_records(RoleChange("developers", role))
-        await server.configs.writer.propose(KEY, b"reviewed", author=ALICE)
-        await publish_proposal(server.configs)
-        for key in (KEY, make_config_key("new")):
-            await server.configs.writer.propose(key, b"draft", author=ALICE)
-
-    async with old.start_registry(tmp_path, "--auth=users", "--host=127.0.0.1") as registry:
-        port = (await registry.wait_for_log_event("serving"))["http"]
-
-        async def send(user, method, path, data=None):
-            login = {"Authorization": f"Basic {base64.b64encode(f'{user}:{SECRET}'.encode()).decode()}"}
-            async with aiohttp.request(
-                method, f"http://127.0.0.1:{port}{path}", data=data, headers=login
-            ) as r:
-                return r.status, await r.text()
-
-        for query in ("", "?tag=proposal"):
-            assert await send("ann", "GET", f"/configs/app.yaml{query}") == (200, "reviewed")
-            assert (await send("ann", "GET", f"/configs/new{query}"))[0] == 404
-        assert json.loads((await send("ann", "GET", "/configs/app.yaml/gray"))[1]) == {"gray": []}
-        assert (await send("ann", "GET", "/configs/app.yaml/gray/proposal"))[0] == 400
-        assert (await send("ann", "PUT", "/configs/app.yaml", "mine"))[0] == 403
-        assert (await send("root", "PUT", "/configs/app.yaml", "direct"))[0] == 200
-        changed = {"users": ["ann"], "grants": [{"access": "read", "namespace": "*"}]}
-        assert (await send("root", "PUT", "/roles/developers", json.dumps(changed)))[0] == 200
-
-    async with starter(tmp_path) as start:
-        server = (await start(auth="users")).server
-        config = await server.configs.read_config(KEY)
-        assert (config.content, config.record.proposed_by) == (b"direct", "")
-        assert [grant.level for grant in server.auth_records.roles["developers"].grants] == ["read"]
-        assert (await publish_proposal(server.configs)).content == b"draft"

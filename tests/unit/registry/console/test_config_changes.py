@@ -59,9 +59,9 @@ async def test_an_invalid_note_is_rejected(registry, note):
     assert len(registry.server.configs.catalog) == 0
 
 
-def test_records_of_released_versions_have_no_note():
+def test_stored_note_applies_only_to_its_own_version():
     stored = ConfigRecord(version=2, md5="a", annotation=Annotation(version=2, note="x", restored_version=1))
-    # A released replica preserves the unknown field when it publishes the next version.
+    # A stored version can contain a copy of the annotation of its predecessor.
     rewritten = msgspec.to_builtins(stored) | {"version": 3}
     for fields in ({"version": 1, "md5": "a"}, rewritten):
         record = msgspec.convert(fields, ConfigRecord)

@@ -193,7 +193,7 @@ def test_only_connected_clients_are_remembered():
     assert not cluster.balances[2]._returns
 
 
-@pytest.mark.parametrize("problem", ["older version", "unfit", "silent"])
+@pytest.mark.parametrize("problem", ["no report", "unfit", "silent"])
 def test_nothing_moves_while_a_client_could_land_on_a_doubtful_replica(problem):
     cluster = BalancingReplicas(0, 0, 90)
     if problem == "silent":

@@ -238,24 +238,6 @@ def test_adjacent_protocol_versions_are_accepted(net, proto, refused):
     assert replica.distro.membership.get_or_add_peer(1).boot == ("" if refused else "x")
 
 
-def test_only_a_serving_replica_with_an_encrypted_store_rejects_older_versions(net):
-    def is_accepted(boot, **fields):
-        hello = Hello(proto=PROTOCOL_VERSION, ordinal=1, boot=boot, **fields)
-        replica.do(lambda r: r.distro.handle_peer_message(1, hello, net.now))
-        return replica.distro.membership.get_or_add_peer(1).refusal is None
-
-    replica = net.start(0)
-    replica.distro.is_store_encrypted = lambda: True
-    # After a full rollback, the first upgraded replica has only older peers, and it must keep them.
-    assert is_accepted("running")
-    replica.distro.anti_entropy.rank = ReplicaRank.READY
-    assert is_accepted("running")
-    assert not is_accepted("rolled back")
-    assert is_accepted("upgraded", supports_encryption=True)
-    replica.distro.is_store_encrypted = lambda: False
-    assert is_accepted("rolled back")
-
-
 def test_mutual_rejections_do_not_loop(net):
     old = net.start(0)
     new = net.start(1)
@@ -379,7 +361,7 @@ def test_diverged_lists_with_equal_leases_are_reported_and_rebuilt(cluster):
 
 
 def test_lists_are_not_compared_between_merge_rule_versions(monkeypatch):
-    # Replica 2 simulates the first release, which does not send its merge rules version.
+    # Replica 2 uses another version of the merge rules.
     net = SimulatedNetwork()
     for ordinal in range(3):
         monkeypatch.setattr(distro, "MERGE_RULES_VERSION", 1 if ordinal == 2 else MERGE_RULES_VERSION)
@@ -1349,15 +1331,15 @@ def test_a_heartbeat_cannot_take_over_a_registration_that_arrives_after_its_end(
     assert not any(map(client.is_listed_by, range(3)))
 
 
-def test_replicas_agree_if_an_older_replica_ignores_the_deregistration(cluster):
+def test_replicas_agree_if_a_replica_ignores_the_deregistration(cluster):
     client = RacingClient(cluster, owned_by(1).port - 1)
     client.register(0)
     cluster.deliver()
     client.send_heartbeat(1, with_instance=False)
     client.deregister(0)
-    older = cluster.replicas[1].catalog.replicated_writes
-    apply = older.apply_lease_writes
-    older.apply_lease_writes = lambda writes, **options: apply(
+    writes_of_peers = cluster.replicas[1].catalog.replicated_writes
+    apply = writes_of_peers.apply_lease_writes
+    writes_of_peers.apply_lease_writes = lambda writes, **options: apply(
         [msgspec.structs.replace(write, deregistered_order=0) for write in writes], **options
     )
     cluster.run(5.0)

@@ -127,7 +127,7 @@ async def test_requests_leave_no_cycles(registry, find_cycles):
             await registry.problem("POST", path, json={"ip": "x y", "port": 8080})
             await registry.problem("PUT", f"{path}/{key}/beat?term=1")
         await registry.request("GET", "/services/orders?wait=1ms")
-        for other in ("/services", "/services/orders/events", "/disagreements"):
+        for other in ("/services", "/services/orders/events", "/drift"):
             await registry.request("GET", other)
         await registry.text("/metrics")
 

@@ -9,7 +9,6 @@ import os
 
 import pytest
 import structlog.testing
-from aiohttp import web
 from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
@@ -19,7 +18,6 @@ from tests.support.storage.fake_etcd import ScriptedEtcd
 from tests.support.timeouts import until
 
 from rollbook_cli.commands import main
-from rollbook_registry.api.http.services.diagnostics import DiagnosticsApi
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.tools.records.cli import main as records_main
 
@@ -134,15 +132,3 @@ async def test_a_failing_copy_of_etcd_is_reported_as_a_warning(registry, monkeyp
     assert "\nrollbook_store_copy_failing 1.0" in metrics
     assert (findings["store"]["level"], findings["local copy of etcd"]["level"]) == ("ok", "warning")
     assert "The local copy of etcd cannot be updated (disk_full)" in page
-
-
-@pytest.mark.usefixtures("quiet")
-async def test_doctor_accepts_an_older_registry_that_does_not_report_its_store(start, monkeypatch):
-    async def describe_cluster(*_):
-        """Respond without the store fields."""
-        return web.json_response({"ordinal": 0, "ready": True})
-
-    monkeypatch.setattr(DiagnosticsApi, "describe_cluster", describe_cluster)
-    _, findings, _ = await inspect(await start())
-    assert "store" not in findings
-    assert findings["identity"]["level"] == "ok"

@@ -37,7 +37,7 @@ NAME: Final = RouteParameter(
 FORCE: Final = make_boolean_parameter(
     "force",
     "Accept a single sign-on name for which no login is recorded. Logins are not recorded during a store "
-    "outage or by older versions.",
+    "outage.",
 )
 
 

@@ -218,12 +218,10 @@ class ConfigClientsApi:
             client.services = [service.name for service in state.services if can_read(service)]
         beta = self._center.catalog.find_record(VersionKey(key, BETA))
         targets = beta.rule.targets if beta is not None and beta.rule is not None and size else ()
-        # A replica that does not report disconnects would not answer a question about pods either.
-        replication = None if found.disconnects is None else self._replication
 
         async def collect_pod_health(uids: list[str]) -> list[PodHealthReport]:
             answers = await collect_reports(
-                replication,
+                self._replication,
                 lambda others: others.ask_pod_health(uids, timeout=REPLICA_TIMEOUT),
                 lambda: self._usage.pod_health.describe_pods(uids),
             )
@@ -329,11 +327,9 @@ def _is_listed(client: ListeningClient) -> bool:
     return (client.gray == BETA and client.current) or (client.health == UNHEALTHY and client.restarts > 0)
 
 
-def _merge_disconnects(reports: Iterable[ListeningReport]) -> dict[str, list[float]] | None:
+def _merge_disconnects(reports: Iterable[ListeningReport]) -> dict[str, list[float]]:
     merged: dict[str, list[float]] = {}
     for report in reports:
-        if report.disconnects is None:
-            return None
         for target, times in report.disconnects.items():
             merged.setdefault(target, []).extend(times)
     return merged

@@ -23,7 +23,6 @@ from rollbook_registry.api.serving.service_access import find_service_filter, re
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.memberships import find_memberships
-from rollbook_registry.naming.reports.record_creators import get_override_author
 from rollbook_registry.naming.state.effective_overrides import find_override_to_edit, is_in_effect
 from rollbook_registry.naming.state.pod_ownership import get_overridden_pod
 from rollbook_registry.storage.core.preconditions import compute_etag
@@ -289,7 +288,7 @@ def _make_missing_error(ref: EntryRef) -> Problem:
 
 
 def _present_override(override: Override, *, with_author: bool) -> Override:
-    author = get_override_author(override) if with_author else ""
+    author = override.made_by if with_author else ""
     return msgspec.structs.replace(
-        override, made_by=author, made_at=0.0, pod="", pod_at=None, pod_values=False, online_state=None
+        override, made_by=author, made_at=0.0, pod="", pod_at=None, online_state=None
     )

@@ -65,7 +65,6 @@ class PersistentInstancesApi:
         """List persistent instances.
 
         The response contains the stored records. For an instance's current health, look up its service.
-        `/definitions` is an older alias of `/persistent-instances`.
         """
         self._record_service.check_records_known()
         namespace = values[parameters.NAMESPACE_FILTER]

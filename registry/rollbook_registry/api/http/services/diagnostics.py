@@ -274,12 +274,12 @@ class DiagnosticsApi:
             lambda others: others.ask_subscribers(key, limit=MAX_SPLIT_CALLERS, timeout=REPLICA_TIMEOUT),
             lambda: subscriptions.describe_subscribers(key, MAX_SPLIT_CALLERS),
         )
-        known = {o: r for o, r in reports.items() if r is not None and r.split_caller_count is not None}
+        known = {o: r for o, r in reports.items() if r is not None}
         callers = [caller for ordinal in sorted(known) for caller in known[ordinal].split_callers]
         return make_json_response(
             SplitCallers(
                 callers=callers if with_names else [msgspec.structs.replace(c, name="") for c in callers],
-                total=sum(report.split_caller_count or 0 for report in known.values()),
+                total=sum(report.split_caller_count for report in known.values()),
                 missing_replicas=sorted(reports.keys() - known.keys()),
                 settled=subscriptions.initial_sync_complete,
                 dubbo=await run_paced(check_dubbo_split(self._registry.catalog, key, can_read, time.time())),
@@ -306,10 +306,7 @@ class DiagnosticsApi:
         return make_json_response(describe_private_instances(self._registry, key))
 
     async def report_drift(self, request: ApiRequest, _: ParameterValues) -> web.Response:
-        """List pods whose state in the registry disagrees with Kubernetes.
-
-        `/disagreements` is an older alias of `/drift`.
-        """
+        """List pods whose state in the registry disagrees with Kubernetes."""
         registry, can_read = self._registry, await find_service_filter(request)
         found = find_drifting_pods(
             registry.catalog, registry.now(), stuck_after=registry.settings.stuck_after, can_read=can_read

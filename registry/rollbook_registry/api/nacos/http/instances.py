@@ -324,8 +324,6 @@ class InstanceHandlers:
             return self._register_from_heartbeat(heartbeat, name_registrant(identity, address))
         if held.registrant.startswith(POD_PREFIX):
             self._check_can_use_lease(held.lease, held.ref, name_registrant(identity, address))
-        elif not held.registrant and identity.role is Role.POD:
-            self._claim_for_pod(held, identity, address)
         elif held.private_to is not None or held.ref.namespace in self._networks.by_namespace:
             self._update_privacy(held, name_registrant(identity, address))
         self._registry.record_http_heartbeat(held.lease, held.ref, term=0)
@@ -340,20 +338,10 @@ class InstanceHandlers:
         """
         registrant = held.registrant or client
         addresses = self._networks.find_private_addresses(held.entry, registrant, "")
-        # An older registry may have stored other addresses, or a private entry without its registrant.
-        if addresses != held.private_to or (addresses and not held.registrant):
+        if addresses != held.private_to:
             self._registry.register_http_instance(
                 held.lease, held.entry, registrant, reported_ip="", from_heartbeat=True
             )
-
-    def _claim_for_pod(self, held: LeaseEntry, identity: ClientIdentity, address: str) -> None:
-        """Record the pod as the registrant of an entry that an older registry created or took over.
-
-        A Nacos 1.x client never registers again while its heartbeats succeed, so the entry would otherwise
-        remain without a pod after an upgrade.
-        """
-        registrant = name_registrant(identity, address)
-        self._registry.register_http_instance(held.lease, held.entry, registrant, from_heartbeat=True)
 
     def _register_from_heartbeat(self, heartbeat: NacosHeartbeat, client: str) -> Entry | None:
         if heartbeat.entry is None:

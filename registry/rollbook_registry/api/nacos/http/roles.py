@@ -178,7 +178,7 @@ class RoleHandlers:
             grants = _list_grants(role)
             if grant in map(_as_seen_by_nacos, grants):
                 return [one for one in grants if _as_seen_by_nacos(one) != grant]
-            # Accept another spelling, and the configuration grant that older versions stored for `shop:*:*`.
+            # Accept another spelling, and a stored grant for `shop:*:*` that covers only configurations.
             similar = [strip_resource(grant)]
             if isinstance(grant, Grant):
                 similar.append(msgspec.structs.replace(grant, resource="", services=False))

@@ -44,7 +44,7 @@ async def get_merge_rules(registry, key=KEY):
 
 
 async def disagreements(registry):
-    _, body, _ = await registry.request("GET", "/disagreements")
+    _, body, _ = await registry.request("GET", "/drift")
     return body["disagreements"]
 
 
@@ -378,7 +378,7 @@ async def test_a_long_terminating_pod_is_reported_until_it_is_fenced(start):
     await wait_for_no_drift(registry, "stuck")
 
 
-@pytest.mark.parametrize("path", [f"{SERVICE}/events", f"{INSTANCES}/{KEY}/explain", "/disagreements"])
+@pytest.mark.parametrize("path", [f"{SERVICE}/events", f"{INSTANCES}/{KEY}/explain", "/drift"])
 async def test_unknown_query_parameters_are_rejected(registry, path):
     problem = await registry.problem("GET", f"{path}?verbose=true")
     assert (problem["code"], problem["field"]) == ("bad_value", "query")

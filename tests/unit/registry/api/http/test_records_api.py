@@ -298,9 +298,9 @@ async def test_persistent_instances_are_listed_and_deleted_without_affecting_oth
     await registry.request("POST", INSTANCES, json={"ip": "10.0.0.1", "port": 8080})
     await write_instance(registry, weight=2)
     await write_instance(registry, path=f"{INSTANCES}?namespace=n")
-    _, body, _ = await registry.request("GET", "/definitions")
+    _, body, _ = await registry.request("GET", "/persistent-instances")
     assert [d["entry"].get("namespace") for d in body["definitions"]] == [None, "n"]
-    _, body, _ = await registry.request("GET", "/definitions?namespace=public")
+    _, body, _ = await registry.request("GET", "/persistent-instances?namespace=public")
     (definition,) = body["definitions"]
     assert (definition["entry"]["weight"], definition["check"]) == (2.0, UNCHECKED)
     assert (await registry.request("DELETE", f"{INSTANCE_PATH}/definition"))[0] == 204
@@ -864,7 +864,7 @@ WRITES = [
 ]
 READS = [
     f"{INSTANCE_PATH}/override", "/overrides", f"{SERVICE}/settings", "/namespaces", f"{SERVICE}/events",
-    f"{INSTANCE_PATH}/explain", "/disagreements",
+    f"{INSTANCE_PATH}/explain", "/drift",
 ]  # fmt: skip
 
 

@@ -86,7 +86,7 @@ async def test_anonymous_client_cannot_change_an_administrators_persistent_insta
         assert (answer.status, "administrator" in answer.body) == (403, True), (method, answer)
     (instance,) = (await registry.request("GET", "/services/orders"))[1]["instances"]
     assert (instance.get("weight", 1.0), instance.get("enabled", True)) == (1.0, True)
-    (found,) = (await registry.request("GET", "/definitions", token=admin))[1]["definitions"]
+    (found,) = (await registry.request("GET", "/persistent-instances", token=admin))[1]["definitions"]
     assert found["made_by"] == "administrator:ops/admin"
 
 

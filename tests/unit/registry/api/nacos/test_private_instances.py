@@ -237,11 +237,6 @@ async def test_the_record_of_a_private_entry_keeps_the_source_of_a_user(registry
     entry.registrant = f"ann {VPN}"
     assert make_entry_record(entry).registrant == f"ann {VPN}"
 
-    # An older registry stored no such registrant, and could store the source among the addresses.
-    entry.registrant, entry.private_to = "", (WIFI, NAT)
-    await Nacos(registry).ok("PUT", "/ns/instance/beat", **LAPTOP)
-    assert [await look_up(registry, ip) for ip in (WIFI, NAT)] == [[2], [1]]
-
 
 async def test_a_caller_is_also_recognized_by_the_address_that_it_registers(registry, join):
     provider, gateway = await join(registry, DOCKER), await join(registry, DOCKER)

@@ -169,14 +169,6 @@ async def test_a_client_can_deregister_an_instance_before_it_has_registered_it_a
     assert await deregister() == set()
 
 
-async def test_the_provider_baseline_of_an_older_registry_is_ignored_and_deleted(pods):
-    await pods.register(1)
-    await pods.stop()
-    pods.secret["providers.json.xz"] = base64.b64encode(lzma.compress(b"{}")).decode()
-    assert registered_ports(await pods.replace()) == {1}
-    await until(lambda: "providers.json.xz" not in pods.secret)
-
-
 async def test_a_restored_instance_stays_until_its_timeout_although_its_peers_have_returned(pods):
     async with connected(pods.registry.server.grpc_port) as provider:
         await provider.register(1, ip="127.0.0.1")
@@ -215,13 +207,6 @@ async def test_changes_between_two_periodic_saves_are_saved_only_at_shutdown(pod
     await pods.register(3)
     assert pods.secret == first_copy
     assert registered_ports(await pods.replace()) == {3}
-
-
-async def test_the_copy_tells_an_older_registry_whether_it_was_saved_at_shutdown(pods):
-    await until(lambda: pods.secret)
-    assert base64.b64decode(pods.secret["incomplete-services.json"]) == b"null"
-    await pods.stop()
-    assert base64.b64decode(pods.secret["incomplete-services.json"]) == b"[]"
 
 
 @pytest.mark.parametrize("has_volume", [True, False])

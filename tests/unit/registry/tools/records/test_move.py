@@ -7,9 +7,6 @@ import contextlib
 import itertools
 import os
 import shutil
-import subprocess
-import sys
-import tarfile
 import types
 from pathlib import Path
 from unittest.mock import Mock
@@ -363,42 +360,6 @@ async def test_a_database_that_is_older_than_the_local_copy_is_not_served(site):
     assert await site.serve(etcd=True) == site.in_etcd()
     await site.run("move-back")
     assert await site.serve() == site.in_etcd()
-
-
-@pytest.mark.thorough
-@pytest.mark.parametrize("commit", ["7a3431ea", "94e5691d"])
-async def test_earlier_versions_respect_the_marker_and_open_a_database_with_a_baseline(
-    site, tmp_path, commit
-):
-    packages = ("client", "registry")
-    archive = ["git", "archive", f"--output={tmp_path / 'old.tar'}", commit, *packages]
-    await asyncio.to_thread(subprocess.run, archive, cwd=Path(__file__).parents[5], check=True)
-    with tarfile.open(tmp_path / "old.tar") as sources:
-        sources.extractall(tmp_path)
-
-    async def run_old(module, *arguments):
-        check = f"assert m.__file__.startswith({str(tmp_path)!r})"
-        program = f"import rollbook_registry.{module} as m; {check}; m.main()"
-        return await asyncio.to_thread(
-            subprocess.run,
-            [sys.executable, "-c", program, *map(str, arguments)],
-            env={"PYTHONPATH": os.pathsep.join(str(tmp_path / name) for name in packages)},
-            capture_output=True,
-            text=True,
-            timeout=120,
-            check=False,
-        )
-
-    await site.serve(RECORDS)
-    await site.run("move")
-    ports = ("--http-port=0", "--session-port=0", "--nacos-grpc=false")
-    done = await run_old("cli", "--auth=none", "--data-dir", site.directory, *ports)
-    assert done.returncode == 1
-    assert "rulings.db-wal exists" in done.stdout + done.stderr
-    assert (await run_old("records.cli", "move", site.file, "--etcd-endpoints", site.url)).returncode == 0
-    await site.run("move-back")
-    done = await run_old("records.cli", "export", site.file)
-    assert parse_export(done.stdout.encode(), keep_unreadable=True).records == RECORDS
 
 
 # --- starting with etcd ----------------------------------------------------------------------------------

@@ -10,7 +10,6 @@ import threading
 from pathlib import Path
 from unittest import mock
 
-import msgspec
 import pytest
 import structlog
 from aiohttp import web
@@ -26,7 +25,6 @@ from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.core import password_rules
-from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.local_socket import SocketStore, serve_store_socket, store_socket_path
 from rollbook_registry.storage.sqlite.store import SqliteStore
@@ -99,23 +97,6 @@ def encode_legacy_export(found):
 
 def test_an_export_of_the_released_version_is_read():
     assert parse_export(encode_legacy_export(GOOD)) == (GOOD, [])
-
-
-class ReleasedLine(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """The line schema of the released version, which stops reading at the first line with a record count."""
-
-    key: str | None = None
-    value: msgspec.Raw = msgspec.Raw()
-    base64: str | None = None
-    records: int | None = None
-
-
-def test_the_released_version_reads_an_export():
-    *lines, last = [msgspec.json.decode(line, type=ReleasedLine) for line in encode_export(GOOD)]
-    assert last.records == len(GOOD)
-    assert [line.records for line in lines] == [None] * len(GOOD)
-    found = [RECORD_CODEC.decode_record(KeyChange(line.key, bytes(line.value))) for line in lines]
-    assert found == [RECORD_CODEC.decode_record(KeyChange(key, GOOD[key])) for key in sorted(GOOD)]
 
 
 def test_a_file_written_by_hand_needs_no_closing_line():
