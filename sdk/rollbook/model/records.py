@@ -137,7 +137,7 @@ class PersistentInstance(msgspec.Struct, frozen=True, gc=False, kw_only=True, om
             default.
         made_by: the role and name of the creator, such as ``administrator:ops/admin`` or
             ``anonymous:10.0.0.7``. Empty if the registry does not require authentication, or if the record
-            was written by version 0.1.0.
+            was stored without a creator.
     """
 
     entry: Entry

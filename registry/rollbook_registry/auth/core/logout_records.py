@@ -26,11 +26,7 @@ from rollbook_registry.storage.core.record_kind import RecordKind
 MAX_LISTED_SESSIONS: Final = 100
 
 CLOCK_MARGIN: Final = 60.0
-"""Seconds by which a cutoff lies in the future, to cover unrecorded logins on a replica whose clock is ahead.
-
-Versions that do not record logins take session IDs from the clock alone, so the person cannot log in to them
-for this long.
-"""
+"""Seconds by which a cutoff lies in the future, to cover unrecorded logins on a replica with a fast clock."""
 
 _TIME_DIGITS: Final = 12
 

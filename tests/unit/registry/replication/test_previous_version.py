@@ -63,7 +63,7 @@ async def test_both_versions_share_an_encrypted_store_and_answer_each_other(sour
     ):
         first, last = await cluster.ready()
         assert (await first.exchange("PUT", "/configs/app", data="a=b"))[0] == 201
-        assert (await first.request("PUT", f"{INSTANCE}/override", {"enabled": True}))[0] < 300
+        assert (await first.request("PUT", f"{INSTANCE}/override", json={"enabled": True}))[0] < 300
         assert (await first.exchange("POST", f"{INSTANCE}/offline"))[0] < 300
 
         # Roll back one replica.
