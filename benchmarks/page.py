@@ -257,7 +257,7 @@ def _summarize_events(run: dict[str, Any]) -> dict[str, str]:
     )
     row = {
         "Pods": f"{run['modeled_pods']:,} {run['application'].capitalize()}",
-        "Replicas": str(run.get("replicas", 3)),  # older runs lack this field, and always had three
+        "Replicas": str(run["replicas"]),
         "Event": run["event"].replace("-", " ").capitalize(),
         "Idle CPU": f"{run['idle_cpu_percent']:.0f}%",
         "CPU, mean and busiest": "",
