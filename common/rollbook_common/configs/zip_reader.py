@@ -30,6 +30,7 @@ _MAX_END_RECORD_BYTES: Final = _MIN_END_RECORD_BYTES + 65_536
 """Maximum size of a zip file's end record, including its comment. Reads up to this size are not checked."""
 _ENCRYPTED_FLAG: Final = 0x1
 _UTF_8_FLAG: Final = 0x800
+_WINDOWS: Final = 0
 
 _NAME_ENCODINGS: Final = {"utf_8": "UTF-8", "gb18030": "GBK"}
 
@@ -86,7 +87,7 @@ def _decode_names(entries: list[zipfile.ZipInfo]) -> tuple[dict[zipfile.ZipInfo,
     """Return the names that do not declare their encoding, and a note on how they were read.
 
     macOS and Linux write UTF-8 without declaring it, and Chinese Windows writes GBK. ``zipfile`` reads both
-    as code page 437. A few short names are valid in both encodings, so the note shows an example.
+    as code page 437. The result is a guess, so the note shows an example.
     """
     # Unlike ``filename``, ``orig_filename`` is unmodified on Windows, where GBK can contain a backslash.
     raw_names = {
@@ -98,9 +99,10 @@ def _decode_names(entries: list[zipfile.ZipInfo]) -> tuple[dict[zipfile.ZipInfo,
         return {}, ""
     import charset_normalizer  # noqa: PLC0415  # rarely needed
 
-    best = charset_normalizer.from_bytes(
-        b"\n".join(raw_names.values()), cp_isolation=list(_NAME_ENCODINGS)
-    ).best()
+    # A few short names in GBK, such as 系统, are also valid UTF-8. Windows tools always declare UTF-8.
+    is_from_windows = all(entry.create_system == _WINDOWS for entry in raw_names)
+    encodings = ["gb18030"] if is_from_windows else list(_NAME_ENCODINGS)
+    best = charset_normalizer.from_bytes(b"\n".join(raw_names.values()), cp_isolation=encodings).best()
     if best is None:
         raise _make_problem("its file names are neither UTF-8 nor GBK; create it again with UTF-8 names")
     names = {entry: raw.decode(best.encoding) for entry, raw in raw_names.items()}

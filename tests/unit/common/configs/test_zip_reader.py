@@ -49,6 +49,13 @@ def test_names_without_the_utf8_flag_are_decoded(name, encoding):
     assert archive.notes == {f"file names such as {name!r} were read as {encoding.upper()}"}
 
 
+@pytest.mark.parametrize("word", ["系统", "目录", "模式", "状态", "图片", "平台", "学校", "一", "订单"])
+def test_a_single_name_from_chinese_windows_is_read_as_gbk(word):
+    entry = make_entry(f"G/{word}.yaml", "gbk")
+    entry.create_system = 0
+    assert list(read_all(make_zip([(entry, "a")]))) == [f"G/{word}.yaml"]
+
+
 def test_names_that_are_also_valid_utf8_follow_the_other_names():
     names = ["G/系统.yaml", "G/目录.yaml", "G/订单.yaml"]
     assert list(read_all(make_zip([(make_entry(name, "gbk"), "a") for name in names]))) == names
