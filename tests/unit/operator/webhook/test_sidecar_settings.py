@@ -24,7 +24,7 @@ def inject(pod, text, defaults="", **annotations):
 
 @pytest.mark.parametrize("separator", [",", ", ", "\n", ",\n"])
 def test_annotation_is_merged_over_the_chart_settings(pod, separator):
-    text = separator.join(["proxy-hosts=a,b", "proxy-answer-timeout=2m", "eject-failures=9", ""])
+    text = separator.join(["proxy-hosts=a,b", "proxy-answer-timeout=2m", "outlier-failures=9", ""])
     injected, warnings = inject(pod, text, "proxy-answer-timeout=5s,proxy-tries=1")
     assert warnings == []
     env = {name: value for name, value in env_of(injected).items() if isinstance(value, str)}
@@ -43,7 +43,7 @@ def test_annotation_is_merged_over_the_chart_settings(pod, separator):
         ("proxy-deadline=soon", "proxy-deadline is a duration"),
         ("strategy=fastest", "strategy is one of"),
         ("log-level=", "log-level is debug"),
-        ("outlier-time=1s,eject-time=2s", "sets outlier-time only once"),
+        ("outlier-time=1s,outlier-time=2s", "sets outlier-time only once"),
         ("proxy", "NAME=VALUE such as"),
         ("proxy-hosts=a\0", "NAME=VALUE such as"),
         pytest.param("proxy-hosts=" + "a" * 9000, "at most 8192 characters", id="too long"),

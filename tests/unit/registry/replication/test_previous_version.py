@@ -77,7 +77,6 @@ async def test_both_versions_share_an_encrypted_store_and_answer_each_other(sour
 
             # Upgrade the other replica, which the previous version must now let in.
             await first.stop()
-            await cluster.start(0)
             (first,) = await cluster.ready(0)
             await until(lambda: first.replication.membership.linked_ordinals(first.server.registry.now()))
 
@@ -91,6 +90,5 @@ async def test_both_versions_share_an_encrypted_store_and_answer_each_other(sour
 
             # The previous version has turned the lock file into a directory.
             await until((tmp_path / "replica-1" / "lock").is_dir)
-        await cluster.start(1)
-        _, last = await cluster.ready()
+        (last,) = await cluster.ready(1)
         assert (await last.exchange("GET", "/configs/app"))[0] == 200
