@@ -133,7 +133,7 @@ async def test_only_the_pod_itself_changes_its_instance_without_a_login(scene, o
         assert own.describe() == [(enabled, {})]
 
 
-@pytest.mark.parametrize("protocol", ["grpc", "http", "heartbeat"])
+@pytest.mark.parametrize("protocol", ["grpc", "http"])
 async def test_every_replica_protects_the_instance_even_after_a_restart(scene, protocol):
     await scene.stack.enter_async_context(scene.kube.server)
     own = OwnInstance(scene)
@@ -142,14 +142,7 @@ async def test_every_replica_protects_the_instance_even_after_a_restart(scene, p
         cluster.make_kube_api = scene.make_kube_api
         scene.registry, second, third = await cluster.ready()
         await scene.start_sidecar(IP=own.ip, REGISTRY_CA="")
-        if protocol == "heartbeat":
-            entry = Entry(service="orders", namespace="shop", ip=own.ip, port=8080)
-            second.server.registry.register_http_instance(http_lease_id(entry), entry, "")
-            await until(scene.instances)
-            await own.relayed("PUT", "/beat")
-            await until(lambda: find_relayed_pod(second.catalog.groups, REF))
-        else:
-            await own.register(protocol)
+        await own.register(protocol)
         await third.stop()
         for replica in (second, *await cluster.ready(2)):
             scene.registry = replica

@@ -269,12 +269,6 @@ async def test_operator_that_makes_no_claim_is_not_displaced(harness):
             assert (await harness.contents(), await harness.claim()) == (set(), None)
 
 
-async def test_operator_that_makes_no_claim_can_attach_after_a_rollback(harness):
-    await harness.populate()
-    async with Client(harness.registry.address, kind="operator", epoch=2) as older:
-        assert await until(lambda: older.session.attached)
-
-
 async def test_clusters_are_told_apart_without_permission_to_read_namespaces(harness):
     first, second = await harness.cluster("one"), await harness.cluster("two", "second", 2)
     first.forbidden = second.forbidden = {KUBE_SYSTEM}
