@@ -116,7 +116,7 @@ class FirstAdministrator:
         async with self._password_checker.hasher.acquire_hashing_slot():
             if await self._password_checker.hasher.verify_password(password, first.password):
                 return True
-            # A hash stored by version 0.1.0 may include the file's byte order mark in the password.
+            # A stored hash may include the file's byte order mark in the password.
             marked = await self._password_checker.hasher.verify_password(
                 BYTE_ORDER_MARK.encode() + password, first.password
             )
