@@ -18,7 +18,7 @@ from scenes import etcd
 from scenes.config_center import VALUES, config_center
 from scenes.release import CHART, RELEASE_NAMESPACE, upgrade
 from scenes.stage import wait_until
-from scenes.upgrades import ALICE, ORDERS, STORED, fetch_stored, store_data
+from scenes.upgrades import ALICE, ORDERS, STORED, store_data
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(2400)]
 
@@ -129,7 +129,7 @@ def test_encryption_is_enabled_rotated_and_disabled_without_a_failed_request(
     store_data(registry)
     for path in (DATABASE, "/configs/orders-password.txt"):
         registry.call("PUT", path, MARKER)
-    stored = {path: fetch_stored(registry, path) for path in (*STORED, DATABASE)}
+    stored = {path: registry.call("GET", path) for path in (*STORED, DATABASE)}
 
     def exposed_volumes():
         return {file.partition("/")[0] for file in files_with_marker(cluster, kubectl)}
@@ -168,4 +168,4 @@ def test_encryption_is_enabled_rotated_and_disabled_without_a_failed_request(
     assert len(client.published) > 100
     for replica in map(registry.replica, range(3)):
         for path, expected in (stored | client.published).items():
-            assert fetch_stored(replica, path) == expected, f"{replica.address}{path}"
+            assert replica.call("GET", path) == expected, f"{replica.address}{path}"

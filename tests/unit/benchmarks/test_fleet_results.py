@@ -33,7 +33,7 @@ DEPLOYED = deployment.Round(
 
 
 def make_run(**changes):
-    run = {"application": "spring", "pods": 2000, "setup": "relay", "label": "Relay"}
+    run = {"application": "spring", "pods": 2000, "setup": "relay", "label": "Relay", "replicas": 3}
     idle = {"idle_cpu_percent": 20.0, "resident_mib": 250.0, "kib_per_pod": 95.0}
     context = {"machine": MACHINE, "others": 0.0, "options": {"patience": 180.0}}
     return run | idle | context | dataclasses.asdict(SUCCESS) | changes
@@ -98,12 +98,12 @@ def test_the_repetitions_of_an_event_share_a_row_that_a_later_run_replaces(tmp_p
         run = make_run(modeled_pods=6000, disruptions=[dataclasses.asdict(outcome) for outcome in outcomes])
         save_replicated_run(tmp_path / "replicated_fleet.json", run)
     assert page.render_replicated_fleet(tmp_path).splitlines()[2:4] == [
-        "| 6,000 Spring | Rolling restart | 20% | 200 s | 1.6 | 0.5 s | 0 of 600 | 0 of 120,000 |",
-        "| 6,000 Spring | Replica loss | 20% | No recovery | 1.6 | 0.5 s | 0 of 300 | 7 of 60,007 |",
+        "| 6,000 Spring | 3 | Rolling restart | 20% | 200 s | 1.6 | 0.5 s | 0 of 600 | 0 of 120,000 |",
+        "| 6,000 Spring | 3 | Replica loss | 20% | No recovery | 1.6 | 0.5 s | 0 of 300 | 7 of 60,007 |",
     ]
 
 
-def test_each_number_of_replicas_has_its_own_rows_and_an_older_run_had_three(tmp_path):
+def test_each_number_of_replicas_has_its_own_rows(tmp_path):
     costs = {"mean_cpu_percent": 40.0, "busiest_cpu_percent": 55.0, "drop_ms": 300.0}
     deployed = dataclasses.replace(PLANNED, event=DEPLOYMENT, deployment=costs)
     for outcome, changes in (deployed, {"replicas": 9}), (PLANNED, {"replicas": 9}), (PLANNED, {}):
