@@ -188,6 +188,7 @@ SHOP = (
     Shot("config-percentage", f"{CONFIGS}/orders.yaml/edit?to=beta", "root", select_percentage),
     Shot("config-with-proposal", f"{CONFIGS}/search.toml"),
     Shot("config-proposal", f"{CONFIGS}/search.toml/proposal"),
+    Shot("config-earlier-version", f"{CONFIGS}/orders.yaml?version=1"),
     Shot("config-diff", f"{CONFIGS}/orders.yaml/diff"),
     Shot("config-delete", f"{CONFIGS}/orders.yaml/delete"),
     Shot("config-bring-back", f"{CONFIGS}/orders.yaml/history/1"),

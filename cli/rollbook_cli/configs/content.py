@@ -79,6 +79,18 @@ def make_note_query(note: str | None) -> dict[str, str]:
     return {"note": note} if note else {}
 
 
+base_version_option = click.option(
+    "--base-version",
+    type=click.IntRange(min=0),
+    metavar="VERSION",
+    help="The latest regular version whose changes you have merged into the content or chosen to discard.",
+)
+
+
+def make_base_query(base_version: int | None) -> dict[str, str]:
+    return {} if base_version is None else {"base_version": str(base_version)}
+
+
 def data_id_pattern_argument(**options: Any) -> Callable[[CommandT], CommandT]:
     """Return a DATAID argument that also accepts wildcard patterns."""
 

@@ -102,6 +102,8 @@ async def edit_config(api: ApiClient, data_id: str, *, yes: bool, note: str | No
         raise click.ClickException(
             "cannot edit configurations through a sidecar; connect to a registry with --at HOST:8848"
         )
+    if present.encrypted_data_key:
+        raise click.ClickException(f"cannot edit {data_id}, because a client has encrypted it")
     with EditedFile(data_id, present.text) as file:
         answer = "e"
         while answer == "e":

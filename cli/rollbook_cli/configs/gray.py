@@ -10,16 +10,24 @@ import click
 
 from rollbook.model.config_responses import (
     ConfigClients,
-    ConfigHistory,
     ConfigInfo,
     GrayVersion,
     GrayVersions,
 )
-from rollbook.model.configs import BETA, MAX_GRAY_IPS, TAG_PREFIX
+from rollbook.model.configs import (
+    BETA,
+    IF_VERSION_HEADER,
+    MAX_GRAY_IPS,
+    TAG_PREFIX,
+    compute_md5,
+    make_precondition,
+)
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import (
     STANDARD_INPUT,
+    base_version_option,
     data_id_argument,
+    make_base_query,
     make_note_query,
     note_option,
     read_text_argument,
@@ -58,15 +66,20 @@ async def _choose_release(api: ApiClient, data_id: str, name: str | None, tag: s
     return names[0]
 
 
-async def _warn_of_newer_version(api: ApiClient, data_id: str, name: str) -> None:
-    with contextlib.suppress(RefusedError):  # There may be no regular version, or no read access.
-        regular = (await api.fetch_json(f"{config_url_path(data_id)}/history", ConfigHistory)).versions[0]
-        for release in await _fetch_releases(api, data_id):
-            if release.gray == name and regular.changed_at > release.version.changed_at:
-                click.echo(
-                    f"Warning: this replaces version {regular.version}, which is newer than the gray release",
-                    err=True,
-                )
+async def _protect_other_release(api: ApiClient, data_id: str, text: bytes, ips: str) -> dict[str, str]:
+    """Fail if both the content and a client of ``beta`` would be lost. Otherwise, return a precondition."""
+    try:
+        beta = next((r for r in await _fetch_releases(api, data_id) if r.gray == BETA), None)
+    except RefusedError:
+        return {}  # Starting a release does not require read access.
+    if beta is None:
+        return make_precondition("")
+    if beta.version.md5 != compute_md5(text) and set(beta.targets) - set(map(str.strip, ips.split(","))):
+        raise click.ClickException(
+            f"{data_id} already has a gray release with different content for {beta.recipients}, and there "
+            "can be only one release by address; add --replace to replace it, or use --tag"
+        )
+    return {IF_VERSION_HEADER: str(beta.version.version)}
 
 
 async def _warn_of_unused_addresses(api: ApiClient, data_id: str, ips: list[str]) -> None:
@@ -125,9 +138,19 @@ async def list_gray_releases(api: ApiClient, data_id: str, output: str) -> None:
     help="Select the clients that connect from this address. Can be repeated or be a comma-separated list.",
 )
 @click.option("--tag", help="Select the clients that present this tag.")
+@click.option("--replace", is_flag=True, help="Replace a release of different content for other addresses.")
+@base_version_option
 @note_option
 async def start_gray_release(
-    api: ApiClient, data_id: str, file: str, *, ips: tuple[str, ...], tag: str | None, note: str | None
+    api: ApiClient,
+    data_id: str,
+    file: str,
+    *,
+    ips: tuple[str, ...],
+    tag: str | None,
+    replace: bool,
+    base_version: int | None,
+    note: str | None,
 ) -> None:
     """Start or update a gray release.
 
@@ -135,7 +158,8 @@ async def start_gray_release(
     other clients continue to receive the regular version.
 
     A release by IP address is named `beta`, and a release by tag is named `tag_TAG`. If the release already
-    exists, its content and addresses are replaced.
+    exists, its content and addresses are replaced. Changing the content while also removing an address
+    requires --replace.
 
     A gray release is not a form of access control. Anyone who can read the configuration can read the
     release.
@@ -145,7 +169,9 @@ async def start_gray_release(
     text = read_text_argument(file)
     path = _gray_url_path(data_id, BETA if ips else f"{TAG_PREFIX}{tag}")
     rule = {"ips": ",".join(ips)} if ips else {}
-    release = await api.send_json("PUT", path, GrayVersion, text, query=rule | make_note_query(note))
+    headers = await _protect_other_release(api, data_id, text, rule["ips"]) if ips and not replace else {}
+    query = rule | make_note_query(note) | make_base_query(base_version)
+    release = await api.send_json("PUT", path, GrayVersion, text, query=query, headers=headers)
     warn_of_syntax_error(data_id, text, release.version.type)
     click.echo(f"Published gray release {release.gray} of {data_id} for {release.recipients}")
     if ips:
@@ -156,19 +182,25 @@ async def start_gray_release(
 @data_id_argument
 @_name_argument
 @_tag_option
+@base_version_option
 @note_option
 async def promote_gray_release(
-    api: ApiClient, data_id: str, name: str | None, *, tag: str | None, note: str | None
+    api: ApiClient,
+    data_id: str,
+    name: str | None,
+    *,
+    tag: str | None,
+    base_version: int | None,
+    note: str | None,
 ) -> None:
     """Make a gray release the regular version.
 
-    This also ends the release. You can omit NAME if the configuration has only one gray release.
+    This also ends the release. You can omit NAME if the configuration has only one gray release. If the
+    regular content has changed since the release began, the command requires --base-version.
     """
     name = await _choose_release(api, data_id, name, tag)
-    await _warn_of_newer_version(api, data_id, name)
-    published = await api.send_json(
-        "POST", f"{_gray_url_path(data_id, name)}/promote", ConfigInfo, query=make_note_query(note)
-    )
+    path, query = _gray_url_path(data_id, name), make_note_query(note) | make_base_query(base_version)
+    published = await api.send_json("POST", f"{path}/promote", ConfigInfo, query=query)
     click.echo(f"Promoted gray release {name} of {data_id} (now version {published.version})")
     await warn_of_kept_clients(api, data_id)
 

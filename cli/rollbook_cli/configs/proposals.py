@@ -14,7 +14,10 @@ from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.changed_lines import reveal_option, reveals_secrets
 from rollbook_cli.configs.content import (
     STANDARD_INPUT,
+    base_version_option,
     data_id_argument,
+    make_base_query,
+    make_note_query,
     note_option,
     read_text_argument,
     warn_of_syntax_error,
@@ -61,17 +64,28 @@ def _format_proposal(proposal: Proposal) -> str:
     return "\n".join(lines)
 
 
-def _warn_reviewer(proposal: Proposal) -> None:
+def _describe_outdated(proposal: ProposalInfo) -> str:
+    return (
+        f"{proposal.data_id} has changed since this proposal was made, so publishing it may undo those "
+        f"changes; merge them and propose again with --base-version {proposal.current_version}, or pass that "
+        "option to `rollbook config proposal publish` to overwrite them"
+    )
+
+
+def check_proposal_is_current(proposal: ProposalInfo) -> None:
     if proposal.base_version != proposal.current_version:
-        click.echo(
-            f"Warning: {proposal.data_id} has changed since this proposal was made, so publishing it may "
-            "undo those changes",
-            err=True,
-        )
-    warn_of_syntax_error(proposal.data_id, proposal.content.encode(), proposal.type)
+        raise click.ClickException(_describe_outdated(proposal))
 
 
-async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: str) -> str:
+def _warn_of_problems(proposal: ProposalInfo, content: bytes) -> None:
+    if proposal.base_version != proposal.current_version:
+        click.echo(f"Warning: {_describe_outdated(proposal)}", err=True)
+    warn_of_syntax_error(proposal.data_id, content, proposal.type)
+
+
+async def review_proposal(
+    api: ApiClient, data_id: str, etag: str | None, verb: str, *, overwrites: bool = False
+) -> str:
     """Return the ETag of what the user has seen. Without ``etag``, show the proposal and ask about it."""
     if etag is not None:
         return etag
@@ -82,7 +96,9 @@ async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: 
         )
     proposal = await api.fetch_json(proposal_url_path(data_id), Proposal, query=make_reveal_query())
     click.echo(_format_proposal(proposal))
-    _warn_reviewer(proposal)
+    if not overwrites:
+        check_proposal_is_current(proposal)
+    _warn_of_problems(proposal, proposal.content.encode())
     with handle_interrupts(signal.default_int_handler):
         click.confirm(f"{verb} this proposal?", abort=True)
     return proposal.etag
@@ -91,16 +107,19 @@ async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: 
 @api_command("propose", writes=True)
 @data_id_argument
 @click.argument("file", type=click.Path(), default=STANDARD_INPUT)
+@base_version_option
 @note_option
-async def propose_config(api: ApiClient, data_id: str, file: str, note: str | None) -> None:
+async def propose_config(
+    api: ApiClient, data_id: str, file: str, base_version: int | None, note: str | None
+) -> None:
     """Propose a change for review.
 
     Stores the content of FILE, or of standard input if FILE is omitted or is '-', as a draft that no client
     receives. A configuration has at most one proposal, and only its author can replace it.
     """
-    text, query = read_text_argument(file), {"note": note} if note else {}
+    text, query = read_text_argument(file), make_note_query(note) | make_base_query(base_version)
     proposal = await api.send_json("PUT", proposal_url_path(data_id), ProposalInfo, text, query=query)
-    warn_of_syntax_error(data_id, text, proposal.type)
+    _warn_of_problems(proposal, text)
     click.echo(f"Proposed a change to {data_id}")
 
 
@@ -138,23 +157,29 @@ async def show_proposal(api: ApiClient, data_id: str, output: str) -> None:
         masked = mask_secrets(proposal.content.encode(), select_format(data_id, proposal.type))
         shown = msgspec.structs.replace(proposal, content=masked.decode())
     print_result(output, shown, lambda: _format_proposal(proposal))
-    _warn_reviewer(proposal)
+    _warn_of_problems(proposal, proposal.content.encode())
 
 
 @api_command("publish", writes=True)
 @data_id_argument
 @etag_option
+@base_version_option
 @note_option
 @reveal_option
-async def publish_proposal(api: ApiClient, data_id: str, etag: str | None, note: str | None) -> None:
+async def publish_proposal(
+    api: ApiClient, data_id: str, etag: str | None, base_version: int | None, note: str | None
+) -> None:
     """Publish a proposal that you have reviewed.
 
     On a terminal, the command shows the diff and asks for confirmation. Otherwise, it requires --etag. Unless
     you give a --note, the history shows the note of the proposal.
     """
-    etag = await review_proposal(api, data_id, etag, "Publish")
+    etag = await review_proposal(api, data_id, etag, "Publish", overwrites=base_version is not None)
     headers = {"If-Match": f'"{etag}"'}
-    path, query = f"{proposal_url_path(data_id)}/publish", {"note": note} if note else {}
+    path, query = (
+        f"{proposal_url_path(data_id)}/publish",
+        make_note_query(note) | make_base_query(base_version),
+    )
     published = await api.send_json("POST", path, ConfigInfo, query=query, headers=headers)
     click.echo(f"Published the proposal for {data_id} (now version {published.version})")
     await warn_of_kept_clients(api, data_id)

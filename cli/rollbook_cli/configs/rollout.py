@@ -15,7 +15,12 @@ from rollbook.model.config_responses import Proposal
 from rollbook_cli.configs.changed_lines import reveal_option
 from rollbook_cli.configs.content import STANDARD_INPUT, data_id_argument, note_option, read_text_argument
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
-from rollbook_cli.configs.proposals import etag_option, proposal_url_path, review_proposal
+from rollbook_cli.configs.proposals import (
+    check_proposal_is_current,
+    etag_option,
+    proposal_url_path,
+    review_proposal,
+)
 from rollbook_cli.configs.rollout_release import RolloutRelease
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, YAML, print_result
@@ -147,7 +152,10 @@ async def roll_out_config(
         if file is not None:
             raise click.UsageError("FILE cannot be combined with --proposal")
         etag = await review_proposal(api, data_id, etag, "Roll out")
-        text = (await api.fetch_json(proposal_url_path(data_id), Proposal)).content.encode()
+        pending = await api.fetch_json(proposal_url_path(data_id), Proposal)
+        if pending.etag == etag:  # The rollout itself reports an outdated ETag.
+            check_proposal_is_current(pending)
+        text = pending.content.encode()
     elif etag is not None:
         raise click.UsageError("--etag requires --proposal")
     else:

@@ -8,6 +8,7 @@ import msgspec
 
 from rollbook.model.config_responses import Proposal, ProposalInfo
 from rollbook_common.configs.formats import select_format
+from rollbook_registry.configs.core.draft_bases import find_base_version, get_current_version
 from rollbook_registry.configs.core.proposal_rules import compute_proposal_etag, make_no_proposal_error
 from rollbook_registry.configs.core.records import FORMAL, PROPOSAL, VersionKey
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
@@ -56,8 +57,8 @@ class ProposalReader:
             note=record.note,
             proposed_by=self._present_record(record, viewer).changed_by,
             proposed_at=record.changed_at,
-            base_version=record.annotation.base_version if record.annotation else 0,
-            current_version=0 if formal is None or formal.is_deleted else formal.version,
+            base_version=find_base_version(self._catalog, key, record),
+            current_version=get_current_version(self._catalog, key),
         )
 
     async def describe(self, key: ConfigKey, viewer: ClientIdentity, *, reveal: bool = False) -> Proposal:

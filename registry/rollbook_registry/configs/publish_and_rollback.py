@@ -226,6 +226,7 @@ class ConfigWriter:
         Args:
             condition: Receives the gray release and raises `Problem` to prevent the promotion.
             formal_condition: Receives the regular version and raises `Problem` to prevent its replacement.
+                By default, the regular version must be the base of the release.
 
         Raises:
             Problem: 404 ``not_found``, or the errors of `publish`.

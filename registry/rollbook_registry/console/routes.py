@@ -166,7 +166,7 @@ class Console:
             can_read=can_read or self._find_filter(page, viewer),
             namespace=request.query.get("namespace", switcher.current if switcher else "").strip(),
         )
-        for field in ("namespace", "from_namespace"):
+        for field in () if page.checks_namespaces else ("namespace", "from_namespace"):
             reject_namespace_title(asked.get_text(field), field)
         if "service" in path:
             self._access.check_access(viewer, parse_service_path(asked), READ)

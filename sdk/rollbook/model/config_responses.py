@@ -121,9 +121,9 @@ class GrayVersions(msgspec.Struct, kw_only=True):
 class ProposalInfo(msgspec.Struct, kw_only=True):
     """A pending proposal, without its content.
 
-    `base_version` is the number of the regular version when the proposal was made, and `current_version` is
-    its number now. Both are 0 if there is no regular version. If they differ, publishing the proposal may
-    undo the changes in between. `proposed_at` is in Unix seconds.
+    `base_version` is the number of the regular version that the proposal is based on, and `current_version`
+    is its number now. Both are 0 if there is no regular version. If they differ, publishing the proposal
+    would undo the changes in between. `proposed_at` is in Unix seconds.
     """
 
     namespace: str

@@ -97,7 +97,7 @@ class Annotation(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
 
     Attributes:
         proposed_by: The author of the proposal that was published as this version.
-        base_version: The number of the regular version at the time that this proposal was made.
+        base_version: The number of the regular version that this gray release or proposal is based on.
         is_fix: Whether a rollout of this version began while most clients were failing.
     """
 
@@ -105,7 +105,7 @@ class Annotation(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     note: str = ""
     restored_version: int = 0
     proposed_by: str = ""
-    base_version: int = 0
+    base_version: int | None = None
     is_fix: bool = False
 
 
@@ -164,6 +164,12 @@ class ConfigRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_def
         """The author of the proposal that this version came from, if any."""
         annotation = self.annotation
         return annotation.proposed_by if annotation and annotation.version == self.version else ""
+
+    @property
+    def base_version(self) -> int | None:
+        """The stored base of a gray release or proposal, if there is one. See `find_base_version`."""
+        annotation = self.annotation
+        return annotation.base_version if annotation and annotation.version == self.version else None
 
     @property
     def is_fix(self) -> bool:

@@ -16,6 +16,7 @@ from rollbook.model.config_responses import ROLLOUT_RUNNING
 from rollbook.model.configs import BETA, DEFAULT_CONFIG_TYPE, guess_config_type
 from rollbook.phrases import Phrase
 from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.draft_bases import check_base_is_current, choose_base_version
 from rollbook_registry.configs.core.gray_release_matching import MAX_GRAY_VERSIONS
 from rollbook_registry.configs.core.managed_configs import check_managing_source, check_rollout_update
 from rollbook_registry.configs.core.proposal_rules import (
@@ -26,7 +27,6 @@ from rollbook_registry.configs.core.proposal_rules import (
 from rollbook_registry.configs.core.records import (
     FORMAL,
     PROPOSAL,
-    Annotation,
     ConfigChange,
     ConfigHistoryChange,
     ConfigRecord,
@@ -190,13 +190,10 @@ class ConfigPlanner:
                 field="dataId",
             )
         record = self._make_record(key, before, text, details, None, author)
-        base = formal.record.version if formal is not None else 0
-        annotation = Annotation(version=record.version, note=author.note, base_version=base)
         if before is not None and _is_same(before, record) and self._catalog.has_stored_content(key):
-            is_repeated = before.annotation == msgspec.structs.replace(annotation, version=before.version)
+            is_repeated = (before.note, before.base_version) == (record.note, record.base_version)
             if is_repeated:
                 return WritePlan([], StoredConfig(key, before, text.content))
-        record = msgspec.structs.replace(record, annotation=annotation)
         changes: list[RecordChange] = [ConfigChange(key, record), ConfigTextChange(key, text)]
         check_proposal_limits(self._catalog, config, changes, max_bytes=self._max_bytes)
         return WritePlan(changes, StoredConfig(key, record, text.content))
@@ -250,6 +247,8 @@ class ConfigPlanner:
         formal_key = VersionKey(version.key.config)
         formal = self._find_current(formal_key)
         self._check_may_replace(formal, author, formal_condition)
+        if formal_condition is None:  # A precondition shows that the author has seen the regular version.
+            check_base_is_current(self._catalog, version, author.base_version)
         before = self._catalog.find_record(formal_key)
         details = ConfigDetails(encrypted_data_key=version.record.encrypted_data_key)
         text = pack_content(version.content)
@@ -286,7 +285,9 @@ class ConfigPlanner:
         record = self._make_record(key, before, text, details, rule, author)
         # Publishing the same content again changes nothing, unless it repairs the stored copy.
         if current is not None and _is_same(current.record, record) and self._catalog.has_stored_content(key):
-            return [], current
+            is_rebased = author.base_version not in {None, current.record.base_version}
+            if not is_rebased:
+                return [], current
         self._check_limits(key, current)
         changes = self._plan_replacement(key, current, record, text)
         is_replaced = key.gray == FORMAL and before is not None and (before.rollout or before.md5 != text.md5)
@@ -344,6 +345,7 @@ class ConfigPlanner:
         # The data key only decrypts the content that it was published with, so drop it if the content
         # changes.
         given.setdefault("encrypted_data_key", kept.encrypted_data_key if kept.md5 == text.md5 else "")
+        base = None if key.gray == FORMAL else choose_base_version(self._catalog, key, author.base_version)
         return msgspec.structs.replace(
             kept,
             version=kept.version + 1,
@@ -354,7 +356,7 @@ class ConfigPlanner:
             changed_by=author.name,
             changed_ip=author.ip,
             rule=rule,
-            annotation=author.annotate(kept.version + 1),
+            annotation=author.annotate(kept.version + 1, base),
             rollout=None,
             **given,
         )

@@ -32,6 +32,7 @@ class Author(NamedTuple):
         proposed_by: The author of the proposal that the change publishes, if any.
         is_fix: See `Annotation`.
         is_import: Whether the write copies existing content from an archive or another registry.
+        base_version: The regular version that the author states a gray release or proposal is based on.
     """
 
     name: str = ""
@@ -45,6 +46,7 @@ class Author(NamedTuple):
     proposed_by: str = ""
     is_fix: bool = False
     is_import: bool = False
+    base_version: int | None = None
 
     @property
     def copies_content(self) -> bool:
@@ -60,14 +62,16 @@ class Author(NamedTuple):
             name = f"{identity.role.value}:{identity.name}"
         return cls(name, unmap_ipv4(ip), source)
 
-    def annotate(self, version: int) -> Annotation | None:
-        if not (self.note or self.restored_version or self.proposed_by or self.is_fix):
+    def annotate(self, version: int, base_version: int | None = None) -> Annotation | None:
+        is_described = self.note or self.restored_version or self.proposed_by or self.is_fix
+        if not is_described and base_version is None:
             return None
         return Annotation(
             version=version,
             note=self.note,
             restored_version=self.restored_version,
             proposed_by=self.proposed_by,
+            base_version=base_version,
             is_fix=self.is_fix,
         )
 

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 from rollbook.errors import Problem, bad_value
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.configs.core.draft_bases import find_base_version, get_current_version
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
+from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 from rollbook_registry.console.configs.pages import (
@@ -17,11 +19,14 @@ from rollbook_registry.console.configs.pages import (
     compare_versions,
     get_config_key,
 )
-from rollbook_registry.console.framework.action_form import Action
+from rollbook_registry.console.configs.variants_and_authors import require_version
+from rollbook_registry.console.framework.action_form import Action, compute_version
 from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.forms import FormField
 from rollbook_registry.console.framework.rendering import format_config_key, make_config_url
+from rollbook_registry.console.text.api_codes import translate_code
 from rollbook_registry.console.text.translation import gettext
+from rollbook_registry.storage.core.preconditions import IF_MATCH
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,6 +35,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.console.framework.action_form import ActionPages
     from rollbook_registry.console.framework.api_calls import ApiCall
     from rollbook_registry.console.framework.forms import FormValues
@@ -37,11 +43,24 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.config_text import DiffLine
 
 _MAX_VERSION_DIGITS = 15
+_MAX_SHOWN_CHARACTERS = 200
 
 
 def _make_note_field() -> FormField:
     return FormField(
         name="note", label=gettext("Change note (optional)"), help=gettext("Shown in the history.")
+    )
+
+
+def _make_overwrite_field() -> FormField:
+    return FormField(
+        name="overwrite",
+        heading=gettext("The regular version has changed since this gray release began"),
+        label=gettext("Promote anyway, and undo those changes"),
+        help=gettext("To keep them, edit the gray release first. The editor merges them into it."),
+        kind="flag",
+        required=True,
+        placeholder="yes",
     )
 
 
@@ -64,7 +83,7 @@ class ConfigActions:
         current = self._find_version(key, FORMAL)
         listeners = self._center.describe_clients(key, 0)
         count = sum(count.clients for count in listeners.counts)
-        call = make_config_call("delete_config", key)._replace(if_match=_make_etag(current))
+        call = require_version(make_config_call("delete_config", key), current)
         return Action(
             title=gettext("Delete %(data_id)s", data_id=key.data_id),
             effect=gettext(
@@ -78,7 +97,7 @@ class ConfigActions:
             check_permission=self._make_check(key),
             result=gettext("Deleted %(data_id)s.", data_id=key.data_id),
             back=CONFIGS_PATH,
-            version=current.record.md5,
+            version=compute_version([c.record for c in (current, *self._center.catalog.gray_versions(key))]),
             is_destructive=True,
         )
 
@@ -97,14 +116,21 @@ class ConfigActions:
         if current is None:
             call = call._replace(must_be_new=True)
         else:
-            call = call._replace(if_match=_make_etag(current))
+            call = require_version(call, current)
+            is_same = current.content == old.content and get_details(current.record) == get_details(
+                old.record
+            )
+            if is_same and request.http.method == "POST":
+                detail = Phrase("version %(number)s of %(key)s is already published", number=number, key=key)
+                raise Problem("conflict", detail)
         return Action(
             title=gettext("Roll back %(data_id)s to version %(number)s", data_id=key.data_id, number=number),
             effect=gettext(
                 "This content will be published as a new regular version of %(key)s, so you can undo "
                 "the rollback later. Clients in a gray release are not affected.",
                 key=format_config_key(key),
-            ),
+            )
+            + (_describe_restored_details(current.record, old.record) if current is not None else ""),
             button=gettext("Roll back to version %(number)s", number=number),
             fields=(_make_note_field(),),
             make_call=lambda values: _add_note(call, values),
@@ -113,7 +139,7 @@ class ConfigActions:
                 "Rolled back %(data_id)s to version %(number)s.", data_id=key.data_id, number=number
             ),
             back=make_config_url(key),
-            version=current.record.md5 if current is not None else "",
+            version=str(current.record.version) if current is not None else "",
             difference=await self._compare(request, current, old),
         )
 
@@ -124,6 +150,21 @@ class ConfigActions:
         formal = self._center.catalog.find_version(VersionKey(key))
         replaced = formal.record.md5 if formal is not None else ""
         call = make_config_call("promote_gray_config", key, path={"gray": name}, query={"md5": replaced})
+        fields = [dataclasses.replace(_make_note_field(), value=gray.record.note)]
+        current = get_current_version(self._center.catalog, key)
+        is_outdated = find_base_version(self._center.catalog, key, gray.record) != current
+        if is_outdated:
+            fields.insert(0, _make_overwrite_field())
+
+        def make_call(values: FormValues) -> ApiCall:
+            if is_outdated and not values.has_flag("overwrite"):
+                detail = Phrase(
+                    "the regular version has changed since this gray release began, and promoting the "
+                    "release would undo those changes. Nothing has been published"
+                )
+                raise Problem("conflict", detail, field=IF_MATCH)
+            return _add_note(call._replace(if_match=f'"{gray.record.md5}"'), values)
+
         return Action(
             title=gettext("Promote gray release %(name)s of %(data_id)s", name=name, data_id=key.data_id),
             effect=gettext(
@@ -132,8 +173,8 @@ class ConfigActions:
                 key=format_config_key(key),
             ),
             button=gettext("Promote"),
-            fields=(dataclasses.replace(_make_note_field(), value=gray.record.note),),
-            make_call=lambda values: _add_note(call._replace(if_match=_make_etag(gray)), values),
+            fields=tuple(fields),
+            make_call=make_call,
             check_permission=self._make_check(key),
             result=gettext("Promoted gray release %(name)s.", name=name),
             back=make_config_url(key),
@@ -154,11 +195,11 @@ class ConfigActions:
                 key=format_config_key(key),
             ),
             button=gettext("Stop gray release"),
-            make_call=lambda _: call._replace(if_match=_make_etag(gray)),
+            make_call=lambda _: require_version(call, gray),
             check_permission=self._make_check(key),
             result=gettext("Stopped gray release %(name)s.", name=name),
             back=make_config_url(key),
-            version=gray.record.md5,
+            version=str(gray.record.version),
             difference=await self._compare(request, gray, formal),
         )
 
@@ -171,14 +212,25 @@ class ConfigActions:
         return key
 
     def _find_version(self, key: ConfigKey, name: str) -> StoredConfig:
-        config = self._center.catalog.find_version(VersionKey(key, name))
-        if config is None:
-            if name == FORMAL:
-                raise Problem("not_found", Phrase("configuration %(key)s not found", key=key))
-            raise Problem(
-                "not_found", Phrase("gray release %(name)s of %(key)s not found", name=name, key=key)
+        catalog, variant = self._center.catalog, VersionKey(key, name)
+        if config := catalog.find_version(variant):
+            return config
+        # A form that is submitted twice finds nothing to act on, so say what happened to the variant.
+        history, formal = catalog.history(variant), catalog.find_record(VersionKey(key))
+        if name == FORMAL and history:
+            detail = Phrase("configuration %(key)s has already been deleted", key=key)
+        elif name == FORMAL:
+            detail = Phrase("configuration %(key)s not found", key=key)
+        elif history and formal is not None and formal.md5 == history[0].md5:
+            detail = Phrase(
+                "gray release %(name)s has ended, and its content is already published to all clients",
+                name=name,
             )
-        return config
+        elif history:
+            detail = Phrase("gray release %(name)s of %(key)s has already ended", name=name, key=key)
+        else:
+            detail = Phrase("gray release %(name)s of %(key)s not found", name=name, key=key)
+        raise Problem("not_found", detail)
 
     async def _compare(
         self, request: PageRequest, old: StoredConfig | None, new: StoredConfig | None
@@ -195,5 +247,20 @@ def _add_note(call: ApiCall, values: FormValues) -> ApiCall:
     return call._replace(query={**call.query, "note": note}) if note else call
 
 
-def _make_etag(config: StoredConfig) -> str:
-    return f'"{config.record.md5}"'
+def _describe_restored_details(current: ConfigRecord, old: ConfigRecord) -> str:
+    """Return a sentence that lists the attributes that a rollback changes, if there are any."""
+
+    def show(value: str | tuple[str, ...]) -> str:
+        text = value if isinstance(value, str) else ", ".join(value)
+        return f'"{text[:_MAX_SHOWN_CHARACTERS]}{"…" if text[_MAX_SHOWN_CHARACTERS:] else ""}"'
+
+    changes = [
+        f"{translate_code(name)}: {show(getattr(current, name))} → {show(getattr(old, name))}"
+        for name in ConfigDetails.__struct_fields__
+        if name != "encrypted_data_key" and getattr(current, name) != getattr(old, name)
+    ]
+    if not changes:
+        return ""
+    return " " + gettext(
+        "The rollback also changes these attributes: %(changes)s.", changes="; ".join(changes)
+    )

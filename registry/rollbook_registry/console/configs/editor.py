@@ -2,8 +2,9 @@
 
 Submitting the form first returns a diff together with a digest of the draft. A second submission publishes
 the draft only if its digest still matches. If the user has edited the draft again, or someone else has
-changed the configuration, a new diff is shown instead, with the other person's change merged in. All state is
-carried in the form, so the two requests can go to different replicas. Proposals work in the same way.
+changed the configuration, a new diff is shown instead, with the other person's change merged in. Proposals
+and gray releases are kept up to date with the regular version in the same way. All state is carried in the
+form, so the two requests can go to different replicas.
 
 The text area always holds the real content, so that a mask cannot be published in place of a secret.
 """
@@ -38,6 +39,7 @@ from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_common.configs.text_merge import CONFLICT_END, CONFLICT_START, merge_texts
 from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
+from rollbook_registry.configs.core.draft_bases import find_base_version, get_current_version
 from rollbook_registry.configs.core.proposal_rules import make_no_proposal_error
 from rollbook_registry.configs.core.records import FORMAL, PROPOSAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
@@ -53,11 +55,20 @@ from rollbook_registry.console.configs.pages import (
     get_config_key,
     get_source_key,
 )
-from rollbook_registry.console.configs.variants_and_authors import make_variant_url, name_author
+from rollbook_registry.console.configs.variants_and_authors import (
+    make_variant_url,
+    name_author,
+    require_version,
+)
 from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.rendering import SECURITY_HEADERS, make_config_url
+from rollbook_registry.console.framework.rendering import (
+    SECURITY_HEADERS,
+    make_config_url,
+    make_query_url,
+    reject_namespace_title,
+)
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
 from rollbook_registry.console.text.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
 from rollbook_registry.console.text.translation import gettext
@@ -69,10 +80,9 @@ from rollbook_registry.console.views.config_text import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.records import ConfigRecord
@@ -99,7 +109,7 @@ class Draft(NamedTuple):
 
     Attributes:
         current: The version that the draft replaces.
-        compared: The version to diff against. For a new gray release, this is the regular version.
+        formal: The regular version.
         details: The changed values among `DETAILS`.
         copied_details: Fields that the form does not expose, carried over when copying a configuration.
     """
@@ -109,7 +119,7 @@ class Draft(NamedTuple):
     content: bytes
     details: dict[str, str]
     current: StoredConfig | None
-    compared: StoredConfig | None
+    formal: StoredConfig | None
     copied_details: Mapping[str, str] = {}
     note: str = ""
 
@@ -124,9 +134,15 @@ class Draft(NamedTuple):
         return gettext("clients with the tag %(tag)s", tag=self.target.gray.removeprefix(TAG_PREFIX))
 
     @property
-    def base(self) -> str:
-        """Identifies the version that the draft replaces, for detecting concurrent changes."""
-        return f"{self.target.gray} {self.current.record.version if self.current is not None else ''}"
+    def compared(self) -> StoredConfig | None:
+        """The version to diff against. For a new gray release, this is the regular version."""
+        return self.current or self.formal
+
+    @property
+    def removed_targets(self) -> list[str]:
+        """The recipients of the current release that the draft omits."""
+        kept = set(split_names(self.ips))
+        return [target for target in _get_targets(self.current) if target not in kept]
 
     @property
     def changes_something(self) -> bool:
@@ -155,14 +171,16 @@ class Draft(NamedTuple):
 
     def compute_digest(self) -> str:
         """Return a digest that changes whenever the draft or the version it replaces changes."""
-        seen = (self.base, self.ips, self.details, hashlib.sha256(self.content).hexdigest())
+        replaced = _name_stored_version(self.target.gray, self.current)
+        seen = (replaced, self.ips, self.details, hashlib.sha256(self.content).hexdigest())
         return hashlib.sha256(msgspec.json.encode(seen)).hexdigest()
 
     def make_call(self, *, proposes: bool) -> ApiCall:
         key, gray = self.target
         note = {"note": self.note} if self.note else {}
+        base = {"base_version": str(self.formal.record.version if self.formal is not None else 0)}
         if proposes:
-            return make_config_call("propose_config", key, query=note)._replace(text=self.content)
+            return make_config_call("propose_config", key, query=base | note)._replace(text=self.content)
         if self.copied_details:
             # Use the batch endpoint, because some copied fields are too long for query parameters.
             namespace, group, data_id = key
@@ -177,10 +195,12 @@ class Draft(NamedTuple):
             call = make_config_call("publish_config", key, query=self.details | note)
         else:
             query = make_gray_query(split_names(self.ips)) if gray == BETA else {}
-            call = make_config_call("publish_gray_config", key, path={"gray": gray}, query=query | note)
+            call = make_config_call(
+                "publish_gray_config", key, path={"gray": gray}, query=query | base | note
+            )
         if self.current is None:
             return call._replace(text=self.content, must_be_new=True)
-        return call._replace(text=self.content, if_match=f'"{self.current.record.md5}"')
+        return require_version(call, self.current)._replace(text=self.content)
 
 
 class Review(NamedTuple):
@@ -189,6 +209,9 @@ class Review(NamedTuple):
     lines: list[DiffLine]
     compared: str
     details: dict[str, str]
+    replaced_details: dict[str, str]
+    ignores_details: bool
+    removed_targets: list[str]
     digest: str
     findings: list[Finding]
     has_byte_order_mark: bool
@@ -234,6 +257,7 @@ class EditorView(NamedTuple):
     proposal: ConfigRecord | None
     share: ClientShare | None
     is_promotion: bool
+    is_merged: bool
     max_note_length: int = MAX_NOTE_LENGTH
     max_highlighted: int = MAX_HIGHLIGHTED_BYTES
 
@@ -251,7 +275,7 @@ class ConfigEditor:
 
     def make_pages(self) -> list[Page]:
         return [
-            Page("GET", "/console/new-config", self.name_config),
+            Page("GET", "/console/new-config", self.name_config, checks_namespaces=True),
             Page("GET", f"{CONFIG_PATH}/edit", self.open_editor),
             Page("POST", f"{CONFIG_PATH}/edit", self.handle_draft),
         ]
@@ -259,15 +283,20 @@ class ConfigEditor:
     async def name_config(self, request: PageRequest) -> web.Response:
         """Prompt for the name of a new configuration, then redirect to the editor."""
         self._center.check_enabled()
-        data_id = request.get_text("data_id")
-        if data_id:
+        data_id, group, problem = request.get_text("data_id"), request.get_text("group"), None
+        if "data_id" in request.http.query:
             namespace = request.get_text("namespace") or DEFAULT_NAMESPACE
-            key = make_config_key(
-                data_id, namespace=namespace, group=request.get_text("group") or DEFAULT_GROUP
-            )
-            return web.Response(status=303, headers={"Location": f"{make_config_url(key)}/edit"})
+            try:
+                reject_namespace_title(namespace, "namespace")
+                key = make_config_key(data_id, namespace=namespace, group=group or DEFAULT_GROUP)
+            except Problem as error:
+                problem = error
+            else:
+                return web.Response(status=303, headers={"Location": f"{make_config_url(key)}/edit"})
+        view = {"namespace": request.namespace, "group": group, "data_id": data_id, "problem": problem}
+        status = problem.status if problem is not None else web.HTTPOk.status_code
         return self._renderer.render_page(
-            "config_new.html", request.namespace, viewer=request.viewer, path=request.http.path
+            "config_new.html", view, viewer=request.viewer, path=request.http.path, status=status
         )
 
     async def open_editor(self, request: PageRequest) -> web.Response:
@@ -284,11 +313,12 @@ class ConfigEditor:
         catalog = self._center.catalog
         current = catalog.find_version(target)
         shown = catalog.find_version(VersionKey(source)) if source != key or current is None else current
-        content = shown.content if shown is not None else b""
+        formal = catalog.find_version(VersionKey(key))
         if is_proposal := request.get_choice("from", ("", PROPOSAL)):
-            if (proposal := catalog.find_version(VersionKey(key, PROPOSAL))) is None:
+            shown = catalog.find_version(VersionKey(key, PROPOSAL))
+            if shown is None:
                 raise make_no_proposal_error(key)
-            content = proposal.content
+        content = shown.content if shown is not None else b""
         if not can_be_typed(content):
             raise Problem(
                 "not_supported",
@@ -299,24 +329,35 @@ class ConfigEditor:
                     )
                 ),
             )
-        record = shown.record if shown is not None else None
-        rule = current.record.rule if current is not None else None
+        base = get_current_version(catalog, key)
+        if shown is not None and shown.key.gray != FORMAL:
+            base = find_base_version(catalog, key, shown.record)
+        # The attributes belong to the regular version, even if the content comes from a draft.
+        described = shown if source != key else formal or shown
+        record = described.record if described is not None else None
         is_tag = target.gray.startswith(TAG_PREFIX)
-        values = {
-            "text": make_form_text(content),
-            "note": catalog.proposals[key].note if is_proposal else "",
-            **_get_details(record, key),
-            "tags": ", ".join(record.tags) if record is not None else "",
-            "to": TAG if is_tag else target.gray,
-            "clients": target.gray.removeprefix(TAG_PREFIX)
-            if is_tag
-            else ", ".join(rule.targets if rule is not None else ()),
-            "base": Draft(target, "", b"", {}, current, None).base,
-            "original": f"{source.namespace} {shown.key.gray} {shown.record.version}" if shown else "",
-        }
+        values = FormValues(
+            {
+                "text": make_form_text(content),
+                "note": catalog.proposals[key].note if is_proposal else "",
+                **_get_details(record, key),
+                "tags": ", ".join(record.tags) if record is not None else "",
+                "to": TAG if is_tag else target.gray,
+                "clients": target.gray.removeprefix(TAG_PREFIX)
+                if is_tag
+                else ", ".join(_get_targets(current)),
+                "base": _name_version(FORMAL, base),
+                "release": _name_stored_version(target.gray, current) if target.gray != FORMAL else "",
+                "original": _name_original(shown),
+            }
+        )
         if request.get_text("compared"):
-            return await self._open_promotion(request, key, FormValues(values))
-        return await self._render(request, key, FormValues(values))
+            return await self._open_promotion(request, key, values)
+        if base == get_current_version(catalog, key):
+            return await self._render(request, key, values)
+        async with self._reviews.take_turn():
+            values = await self._merge_content(values, VersionKey(key), content, formal)
+        return await self._render(request, key, values, is_merged=True)
 
     async def _open_promotion(self, request: PageRequest, key: ConfigKey, values: FormValues) -> web.Response:
         """Review a draft with the selected differences, or explain why they have to be made by hand."""
@@ -328,9 +369,7 @@ class ConfigEditor:
             )
         versions, numbers = request.get_text("compared"), set(request.http.query.getall("take", []))
         if not numbers:
-            raise Problem(
-                "bad_value", Phrase("no differences were selected. Go back and select at least one")
-            )
+            return _return_to_comparison(other, key, "empty")
         async with self._reviews.take_turn():
             try:
                 content = await draft_promotion(self._center, source, target, versions, numbers)
@@ -338,11 +377,10 @@ class ConfigEditor:
                 draft = await self._read_draft(request, key, promoted)
             except Problem as problem:
                 if problem.code == "conflict":
-                    raise
+                    return _return_to_comparison(other, key, "changed")
                 return await self._render(request, key, values, problem)
-            return await self._render(
-                request, key, promoted, review=await self._review(request, draft, reveal=False)
-            )
+            review = await self._review(request, draft, promoted)
+            return await self._render(request, key, promoted, review=review)
 
     async def handle_draft(self, request: PageRequest) -> web.Response:
         """Preview a draft, or publish or propose it if it is identical to the one that was reviewed."""
@@ -367,68 +405,126 @@ class ConfigEditor:
             if values.get_text("percent"):
                 # Replace the percentage with addresses, so that the selection cannot change after the review.
                 share = await self._select_share(request, key, values)
-                cleared = {CLIENT_PREFIX + ip: "" for ip in values.get_flags(CLIENT_PREFIX)}
-                values = values.replace(**cleared, clients=",".join(share.ips), percent="")
+                values = _replace_addresses(values, share.ips).replace(percent="")
             draft = await self._read_draft(request, key, values)
         except Problem as problem:
             return await self._render(request, key, values, problem)
-        refusal = _find_other_change(values, draft, self._center, request.viewer)
+        return await self._submit(request, values, draft, share)
+
+    async def _submit(
+        self, request: PageRequest, values: FormValues, draft: Draft, share: ClientShare | None
+    ) -> web.Response:
+        """Write a draft that is reviewed and up to date. Otherwise, bring it up to date and review it."""
+        key = draft.target.config
         proposes = values.get_text("step") == PROPOSE_STEP and draft.can_be_proposed
-        submits = proposes or values.get_text("step") == PUBLISH_STEP
-        is_reviewed = values.get_text("reviewed") == draft.compute_digest()
-        if refusal is None and submits and is_reviewed and not draft.conflicts:
+        publishes = values.get_text("step") == PUBLISH_STEP
+        is_reviewed = values.get_text("reviewed") == draft.compute_digest() and not draft.conflicts
+        refusal = None
+        if (proposes or publishes) and is_reviewed and _find_changed_variant(values, draft) is None:
             try:
                 await self._api.call_api(request.http, draft.make_call(proposes=proposes), request.viewer)
             except Problem as problem:
                 refusal = problem
-                # The write may have lost a race, so diff against the latest version.
-                draft = await self._read_draft(request, key, values)
             else:
                 return self._report_success(request, draft, proposes=proposes)
-        if conflict := _find_other_change(values, draft, self._center, request.viewer):
-            refusal, values = conflict, await self._merge(values, draft)
-            try:
+        try:
+            if refusal is not None:
+                # The write may have lost a race, so diff against the latest version.
                 draft = await self._read_draft(request, key, values)
-            except Problem as problem:
-                return await self._render(request, key, values, problem, base=draft.base)
-        review = await self._review(request, draft, reveal=values.has_flag("reveal"))
-        return await self._render(request, key, values, refusal, review, base=draft.base, share=share)
+            if changed := _find_changed_variant(values, draft):
+                refusal, values = await self._catch_up(request, values, draft, changed)
+                draft = await self._read_draft(request, key, values)
+                if publishes and not draft.changes_something:
+                    # The other change is this very draft, for example because the form was submitted twice.
+                    notice = gettext(
+                        "Your changes to %(data_id)s are already published.", data_id=key.data_id
+                    )
+                    back = make_variant_url(*draft.target)
+                    return self._sessions.redirect_with_notice(request.http, back, notice)
+        except Problem as problem:
+            return await self._render(request, key, values, problem)
+        review = await self._review(request, draft, values)
+        return await self._render(request, key, values, refusal, review, share=share)
 
     def _report_success(self, request: PageRequest, draft: Draft, *, proposes: bool) -> web.Response:
         key, gray = draft.target
         back, notice = make_variant_url(key, gray), gettext("Published %(data_id)s.", data_id=key.data_id)
         if proposes:
             back, notice = f"{back}/proposal", gettext("Your proposal is waiting for review.")
+        elif draft.removed_targets:
+            notice = gettext(
+                "Published gray release %(gray)s. The clients that you removed no longer receive it.",
+                gray=gray,
+            )
         elif gray != FORMAL:
             notice = gettext("Published gray release %(gray)s. Other clients are not affected.", gray=gray)
         return self._sessions.redirect_with_notice(request.http, back, notice)
 
-    async def _merge(self, values: FormValues, draft: Draft) -> FormValues:
-        """Add the changes that others have published since the form was opened."""
-        if (current := draft.current) is None:
-            return values
-        key, gray = draft.target
-        number = values.get_text("base").partition(" ")[2]
-        base = None
-        if number.isdecimal():
-            base = await self._history.restore_version(HistoryKey(key, gray, int(number[:15])))
+    async def _catch_up(
+        self, request: PageRequest, values: FormValues, draft: Draft, changed: VersionKey
+    ) -> tuple[Problem, FormValues]:
+        """Add what others have published in a variant since the form was opened, and explain the conflict."""
+        key, gray = changed
+        current = draft.formal if gray == FORMAL else draft.current
+        base = await self._restore_seen(values, changed)
+        if current is None:
+            what = Phrase("was deleted")
+        else:
+            author = name_author(self._center, current.record, request.viewer) or Phrase("another client")
+            what = Phrase(
+                "was changed by %(author)s (version %(version)s)",
+                author=author,
+                version=current.record.version,
+            )
+        if current is not None and gray != FORMAL and base is None:
+            # Two independent releases are not merged, because each one is meant for its own clients.
+            detail = Phrase(
+                "gray release %(gray)s already exists. Nothing has been published. Publishing your draft "
+                "would replace that release, as shown below",
+                gray=gray,
+            )
+            return Problem("conflict", detail, field="to"), values.replace(
+                release=_name_stored_version(gray, current)
+            )
+        values = await self._merge_content(values, changed, draft.content, current)
+        if current is not None and gray == FORMAL:
+            before = _get_details(base.record if base is not None else None, key)
+            values = _merge_details(values, before, _get_details(current.record, key))
+        elif current is not None and gray == BETA:
+            targets = _merge_names(_get_targets(base), _get_addresses(values), _get_targets(current))
+            values = _replace_addresses(values, targets)
+        detail = Phrase(
+            "this configuration %(what)s while you were editing it. Nothing has been published. Your draft "
+            "below includes any new content, and the diff shows what publishing it would change",
+            what=what,
+        )
+        return Problem("conflict", detail), values
+
+    async def _restore_seen(self, values: FormValues, variant: VersionKey) -> StoredConfig | None:
+        """Return the version of a variant that the form is based on, if there is one."""
+        gray, _, number = values.get_text(_name_seen_field(variant.gray)).partition(" ")
+        if gray != variant.gray or not number.isdecimal():
+            return None
+        return await self._history.restore_version(HistoryKey(*variant, int(number[:15])))
+
+    async def _merge_content(
+        self, values: FormValues, variant: VersionKey, content: bytes, current: StoredConfig | None
+    ) -> FormValues:
+        """Return a form that is based on the current version of a variant."""
+        seen = {_name_seen_field(variant.gray): _name_stored_version(variant.gray, current)}
+        if current is None:
+            return values.replace(**seen)
+        base = await self._restore_seen(values, variant)
         # Without a common version, the whole content is a conflict.
-        contents = base.content if base is not None else b"", draft.content, current.content
-        texts = [make_form_text(content).encode() for content in contents]
+        contents = base.content if base is not None else b"", content, current.content
+        texts = [make_form_text(each).encode() for each in contents]
         merged = await run_by_size(sum(map(len, texts)), merge_texts, *texts)
-        before = _get_details(base.record if base is not None else None, key)
-        untouched = {
-            name: text
-            for name, text in _get_details(current.record, key).items()
-            if gray == FORMAL and _read_details(values)[name] == before[name]
-        }
-        original = f"{key.namespace} {gray} {current.record.version}"
-        return values.replace(text=merged.decode(), original=original, **untouched)
+        return values.replace(text=merged.decode(), original=_name_original(current), **seen)
 
     async def _select_share(self, request: PageRequest, key: ConfigKey, values: FormValues) -> ClientShare:
         listing = await fetch_clients(self._api, request, key, size=MAX_GRAY_IPS)
         beta = self._center.catalog.find_version(VersionKey(key, BETA))
-        return select_share(values, listing, beta.record.rule.targets if beta and beta.record.rule else ())
+        return select_share(values, listing, _get_targets(beta))
 
     def _only_proposes(self, request: PageRequest, key: ConfigKey) -> bool:
         can_access = self._center.access.can_access
@@ -473,18 +569,20 @@ class ConfigEditor:
         if gray == FORMAL and not self._only_proposes(request, key):
             present = _get_details(current.record if current is not None else None, key)
             details = {name: text for name, text in _read_details(values).items() if text != present[name]}
-        return Draft(
+        draft = Draft(
             target=target,
             ips=clients if gray == BETA else "",
             content=content,
             details=details,
             current=current,
-            compared=current or formal,
+            formal=formal,
             note=check_note(values.get_text("note")),
             copied_details=_get_hidden_details(original, content)
             if original is not None and current is None and gray == FORMAL
             else {},
         )
+        _check_keeps_data_key(draft, original)
+        return draft
 
     async def _find_original(self, request: PageRequest, key: ConfigKey, name: str) -> StoredConfig | None:
         """Return the version that was loaded into the form, so that its line endings can be restored."""
@@ -494,17 +592,20 @@ class ConfigEditor:
             return None
         source = key._replace(namespace=check_namespace(namespace, "original"))
         await self._authorize(request, source)
+        if gray == PROPOSAL:  # A proposal has no history.
+            return self._center.catalog.find_version(VersionKey(source, PROPOSAL))
         history_key = HistoryKey(source, check_gray_name(gray, "original"), int(number[:15]))
         return await self._history.restore_version(history_key)
 
-    async def _review(self, request: PageRequest, draft: Draft, *, reveal: bool) -> Review:
+    async def _review(self, request: PageRequest, draft: Draft, values: FormValues) -> Review:
         before = draft.compared.content if draft.compared is not None else b""
-        formal = self._center.catalog.find_version(VersionKey(draft.target.config))
+        formal = draft.formal
         type_ = draft.details.get("type") or (
             formal.record.type if formal is not None else guess_config_type(draft.target.config.data_id)
         )
         key = draft.target.config
         old_type = select_format(key.data_id, formal.record.type if formal is not None else type_)
+        present = _get_details(formal.record if formal is not None else None, key)
         overrides = []
         if request.get_text("compared"):
             size = len(before) + len(draft.content)
@@ -518,10 +619,13 @@ class ConfigEditor:
                 draft.content,
                 select_format(key.data_id, type_),
                 old_type=old_type,
-                reveal=reveal,
+                reveal=values.has_flag("reveal"),
             ),
             compared=draft.compared.key.gray if draft.compared is not None else "",
             details=draft.details if draft.target.gray == FORMAL else {"recipients": draft.audience},
+            replaced_details=present if formal is not None else {},
+            ignores_details=draft.target.gray != FORMAL and _read_details(values) != present,
+            removed_targets=draft.removed_targets,
             digest=draft.compute_digest(),
             findings=draft.conflicts
             or await run_by_size(
@@ -552,7 +656,7 @@ class ConfigEditor:
         problem: Problem | None = None,
         review: Review | None = None,
         *,
-        base: str = "",
+        is_merged: bool = False,
         share: ClientShare | None = None,
     ) -> web.Response:
         listing = await fetch_clients(self._api, request, key, size=ROWS_PER_PAGE)
@@ -567,7 +671,7 @@ class ConfigEditor:
         view = EditorView(
             key=key,
             is_new=self._center.catalog.find_version(VersionKey(key)) is None,
-            values=values.replace(base=base) if base else values,
+            values=values,
             choices=choices,
             client_count=listing["total"],
             versions=listing["versions"],
@@ -579,6 +683,7 @@ class ConfigEditor:
             only_proposes=only_proposes,
             proposal=self._center.catalog.proposals.get(key),
             share=share,
+            is_merged=is_merged,
             is_promotion=bool(request.get_text("compared") or request.get_text("from_namespace")),
         )
         return await self._renderer.render_large_page(
@@ -623,15 +728,29 @@ def _check_no_mask(content: bytes, original: bytes) -> None:
         )
 
 
+def _check_keeps_data_key(draft: Draft, original: StoredConfig | None) -> None:
+    """Reject a draft that would separate encrypted content from the only key that can decrypt it."""
+    is_encrypted = any(config and config.record.encrypted_data_key for config in (original, draft.compared))
+    is_unchanged = draft.current is not None and draft.current.content == draft.content
+    if is_encrypted and not is_unchanged and "encrypted_data_key" not in draft.copied_details:
+        detail = Phrase(
+            "a client has encrypted this content, so only a client can publish a new version of it. You can "
+            "change the other fields here"
+        )
+        raise Problem("bad_value", detail, field="text")
+
+
 def _get_details(record: ConfigRecord | None, key: ConfigKey) -> dict[str, str]:
-    """Return the values of `DETAILS` for a version, or for a new configuration."""
+    """Return the values of `DETAILS` for a version or a new configuration, as a form would submit them."""
     if record is None:
         return dict.fromkeys(DETAILS, "") | {"type": guess_config_type(key.data_id)}
-    return {name: getattr(record, name) for name in DETAILS} | {"tags": ",".join(record.tags)}
+    stored = {name: getattr(record, name) for name in DETAILS} | {"tags": ",".join(record.tags)}
+    return _read_details(FormValues(stored))
 
 
 def _read_details(values: FormValues) -> dict[str, str]:
-    typed = {name: values.get_text(name) for name in DETAILS}
+    # A text input drops line breaks, which must not count as an edit of the stored value.
+    typed = {name: values.get_text(name).replace("\r", "").replace("\n", "") for name in DETAILS}
     return typed | {"tags": ",".join(split_names(typed["tags"]))}
 
 
@@ -654,28 +773,62 @@ def _get_addresses(values: FormValues) -> list[str]:
     )
 
 
-def _find_other_change(
-    values: FormValues, draft: Draft, center: ConfigCenter, viewer: ClientIdentity
-) -> Problem | None:
-    """Return a conflict if someone else has changed the configuration since the form was opened."""
-    base = values.get_text("base")
-    if base == draft.base.strip() or base.partition(" ")[0] != draft.target.gray:
-        return None
-    record = draft.current.record if draft.current is not None else None
-    what = (
-        Phrase(
-            "was changed by %(author)s (version %(version)s)",
-            author=name_author(center, record, viewer) or Phrase("another client"),
-            version=record.version,
-        )
-        if record is not None
-        else Phrase("was deleted")
+def _replace_addresses(values: FormValues, addresses: Iterable[str]) -> FormValues:
+    cleared = {CLIENT_PREFIX + ip: "" for ip in values.get_flags(CLIENT_PREFIX)}
+    return values.replace(**cleared, clients=",".join(addresses))
+
+
+def _get_targets(release: StoredConfig | None) -> tuple[str, ...]:
+    return release.record.rule.targets if release is not None and release.record.rule is not None else ()
+
+
+def _name_version(gray: str, number: int) -> str:
+    return f"{gray} {number}"
+
+
+def _name_stored_version(gray: str, config: StoredConfig | None) -> str:
+    return _name_version(gray, config.record.version if config is not None else 0)
+
+
+def _name_original(config: StoredConfig | None) -> str:
+    """Name the version that is loaded into the form, for `ConfigEditor._find_original`."""
+    return f"{config.key.config.namespace} {_name_stored_version(config.key.gray, config)}" if config else ""
+
+
+def _name_seen_field(gray: str) -> str:
+    """Return the hidden field that names the version of a variant that the form is based on."""
+    return "base" if gray == FORMAL else "release"
+
+
+def _find_changed_variant(values: FormValues, draft: Draft) -> VersionKey | None:
+    """Return the draft's gray release or the regular version, if it has a change that the form lacks."""
+    key, gray = draft.target
+    if gray != FORMAL:
+        seen = values.get_text("release")
+        if seen.partition(" ")[0] != gray:  # The user has switched to this release since opening the form.
+            seen = _name_version(gray, 0)
+        if seen != _name_stored_version(gray, draft.current):
+            return draft.target
+    return VersionKey(key) if values.get_text("base") != _name_stored_version(FORMAL, draft.formal) else None
+
+
+def _merge_names(base: Sequence[str], draft: Sequence[str], published: Sequence[str]) -> list[str]:
+    """Apply both sides' additions and removals to a list of tags or recipients."""
+    removed = set(base) - set(draft).intersection(published)
+    return [name for name in dict.fromkeys([*draft, *published]) if name not in removed]
+
+
+def _merge_details(values: FormValues, base: dict[str, str], published: dict[str, str]) -> FormValues:
+    typed = _read_details(values)
+    merged = {name: published[name] for name in DETAILS if typed[name] == base[name]}
+    merged["tags"] = ", ".join(
+        _merge_names(*(split_names(side["tags"]) for side in (base, typed, published)))
     )
-    return Problem(
-        "conflict",
-        Phrase(
-            "this configuration %(what)s while you were editing it. Nothing has been published. Your draft "
-            "below includes any new content, and the diff shows what publishing it would change",
-            what=what,
-        ),
+    return values.replace(**merged)
+
+
+def _return_to_comparison(source: ConfigKey, key: ConfigKey, reason: str) -> web.Response:
+    query = {f"from_{name}": value for name, value in source._asdict().items()} | {"retry": reason}
+    return web.Response(
+        status=303, headers={"Location": make_query_url(f"{make_config_url(key)}/diff", query)}
     )

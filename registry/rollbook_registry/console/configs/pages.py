@@ -39,6 +39,7 @@ from rollbook_registry.console.framework.rendering import (
     format_config_key,
     format_namespace,
     make_config_url,
+    reject_namespace_title,
 )
 from rollbook_registry.console.text.line_changes import mark_values
 from rollbook_registry.console.text.translation import gettext
@@ -120,7 +121,7 @@ class ConfigView(NamedTuple):
     """The data for a configuration page.
 
     Attributes:
-        shown: The variant whose content is displayed: ``config`` or one of ``gray``.
+        shown: The variant whose content is displayed: ``config``, one of ``gray``, or an earlier version.
         ended: The requested gray release, if it no longer exists.
         record: The latest record, which may be a deletion. ``None`` if there are only gray releases.
         previous: The number of the latest earlier version that has content, or 0.
@@ -151,7 +152,10 @@ class ConfigView(NamedTuple):
 
 
 class DiffView(NamedTuple):
-    """The data for a diff. ``other`` is the configuration on the old side, which is often ``key`` itself."""
+    """The data for a diff. ``other`` is the configuration on the old side, which is often ``key`` itself.
+
+    ``retry`` is the reason why the editor has returned a selection of differences.
+    """
 
     other: ConfigKey
     key: ConfigKey
@@ -162,6 +166,8 @@ class DiffView(NamedTuple):
     keys: KeyComparison | None
     can_promote: bool
     is_promotion: bool
+    problem: Problem | None = None
+    retry: str = ""
 
 
 class NamespaceComparison(NamedTuple):
@@ -218,7 +224,7 @@ class ConfigPages:
             Page("GET", f"{CONFIGS_PATH}/export", self.export_configs),
             Page("GET", CONFIG_PATH, self.show_config),
             Page("GET", f"{CONFIG_PATH}/text", self.send_text),
-            Page("GET", f"{CONFIG_PATH}/diff", self.show_diff),
+            Page("GET", f"{CONFIG_PATH}/diff", self.show_diff, checks_namespaces=True),
         ]
 
     async def _find_configs(
@@ -324,7 +330,7 @@ class ConfigPages:
         config = catalog.find_version(VersionKey(key))
         history = catalog.history(VersionKey(key))
         variant = check_gray_name(request.get_text("variant") or FORMAL, "variant")
-        requested = catalog.find_version(VersionKey(key, variant))
+        requested = await self._find_requested(request, VersionKey(key, variant))
         shown = requested or config or next(iter(gray), None)
         listing = Listing(b"", None, "")
         if shown is not None:
@@ -345,7 +351,7 @@ class ConfigPages:
             shown=shown,
             listing=listing,
             ended=variant if requested is None and variant != FORMAL else "",
-            query={name: request.get_text(name) for name in ("variant", "reveal")},
+            query={name: request.get_text(name) for name in ("variant", "version", "reveal")},
             notes=describe_hidden_characters(shown.content) if shown is not None else [],
             record=record,
             history=history[pages.slice()],
@@ -362,12 +368,17 @@ class ConfigPages:
             "config.html", view, viewer=request.viewer, path=request.http.path, content=listing.content
         )
 
+    async def _find_requested(self, request: PageRequest, variant: VersionKey) -> StoredConfig | None:
+        if number := request.get_text("version"):
+            return await self._versions.find_side(variant.config, number, "version")
+        return self._center.catalog.find_version(variant)
+
     async def send_text(self, request: PageRequest) -> web.Response:
         """Send the exact bytes of a configuration as a download."""
         key = get_config_key(request)
         await self._authorize_reader(request, key)
         variant = check_gray_name(request.get_text("variant") or FORMAL, "variant")
-        config = self._center.catalog.find_version(VersionKey(key, variant))
+        config = await self._find_requested(request, VersionKey(key, variant))
         if config is None:
             raise Problem("not_found", Phrase("configuration %(key)s not found", key=key))
         return web.Response(body=config.content, headers=_make_download_headers(key.data_id, "text/plain"))
@@ -376,11 +387,28 @@ class ConfigPages:
         key = get_config_key(request)
         names = ("from", "to", "from_namespace", "from_group", "from_data_id")
         query = {name: text for name in names if (text := request.get_text(name))}
-        other = get_source_key(request, key)
         await self._authorize_reader(request, key)
-        await self._center.authorize_reader(request.viewer, other)
         async with self._diffs.take_turn():
-            old, new = await self._versions.find_sides(other, query.get("from", ""), key, query.get("to", ""))
+            try:
+                reject_namespace_title(request.get_text("from_namespace"), "from_namespace")
+                other = get_source_key(request, key)
+                await self._center.authorize_reader(request.viewer, other)
+                old, new = await self._versions.find_sides(
+                    other, query.get("from", ""), key, query.get("to", "")
+                )
+            except Problem as problem:
+                if problem.code not in {"bad_value", "not_found"}:
+                    raise
+                view = DiffView(
+                    key, key, "", "", [], query, None, can_promote=False, is_promotion=False, problem=problem
+                )
+                return self._renderer.render_page(
+                    "config_diff.html",
+                    view,
+                    viewer=request.viewer,
+                    path=request.http.path,
+                    status=problem.status,
+                )
             are_current = "from" not in query and "to" not in query
             is_promotion = are_current and other != key
             before, after = (new, old) if is_promotion else (old, new)  # show what the target would get
@@ -390,7 +418,17 @@ class ConfigPages:
                 keys = await compare_keys(self._center, old, new, limit=MAX_DIFFERENCES, reveal=reveal)
             sides = _name_side(old, other != key), _name_side(new, other != key)
             can_promote = are_current and _can_change(self._center, request, key, PROPOSE)
-            view = DiffView(other, key, *sides, lines, query, keys, can_promote, is_promotion)
+            view = DiffView(
+                other,
+                key,
+                *sides,
+                lines,
+                query,
+                keys,
+                can_promote,
+                is_promotion,
+                retry=request.get_text("retry"),
+            )
             return await self._renderer.render_large_page(
                 "config_diff.html", view, diff=lines, viewer=request.viewer, path=request.http.path
             )

@@ -84,14 +84,22 @@ class ProposalPages:
         step = values.get_text("step")
         if step not in _OPERATIONS:
             raise bad_value("step", step, Phrase("one of: %(choices)s", choices=", ".join(_OPERATIONS)))
-        call = make_config_call(_OPERATIONS[step], key)._replace(if_match=f'"{values.get_text("etag")}"')
-        try:
-            await self._api.call_api(request.http, call, request.viewer)
-        except Problem as problem:
-            return await self.show_proposal(request, problem)
-        notice = gettext("Published %(data_id)s.", data_id=key.data_id)
+        notice, query = gettext("Published %(data_id)s.", data_id=key.data_id), {}
         if step != "publish":
             notice = gettext("Discarded the proposal for %(data_id)s.", data_id=key.data_id)
+        elif values.get_text("overwrite"):
+            query["base_version"] = values.get_text("overwrite")
+        call = make_config_call(_OPERATIONS[step], key, query=query)
+        try:
+            etag = f'"{values.get_text("etag")}"'
+            await self._api.call_api(request.http, call._replace(if_match=etag), request.viewer)
+        except Problem as problem:
+            formal = (
+                self._center.catalog.find_record(VersionKey(key)) if problem.code == "not_found" else None
+            )
+            if formal is None or formal.is_deleted or formal.md5 != values.get_text("md5"):
+                return await self.show_proposal(request, problem)
+            notice = gettext("The proposal for %(data_id)s is already published.", data_id=key.data_id)
         back = make_config_url(key) if self._center.catalog.list_records(key) else CONFIGS_PATH
         return self._sessions.redirect_with_notice(request.http, back, notice)
 

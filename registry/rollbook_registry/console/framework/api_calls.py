@@ -15,6 +15,7 @@ import msgspec
 from aiohttp import web
 from multidict import CIMultiDict
 
+from rollbook.model.configs import IF_VERSION_HEADER
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_registry.api.declarations.api_request import ApiRequest, make_large_body_error
@@ -48,6 +49,7 @@ class ApiCall(NamedTuple):
         if_match: The ETag that the existing record must have.
         text: Raw content to send instead of ``body``.
         must_be_new: Whether the call must fail if the record already exists.
+        if_version: The number that the current version of a configuration must have, or 0 for any.
     """
 
     operation_id: str
@@ -57,6 +59,7 @@ class ApiCall(NamedTuple):
     if_match: str = ""
     text: bytes | None = None
     must_be_new: bool = False
+    if_version: int = 0
 
     def __repr__(self) -> str:
         return f"ApiCall({self.operation_id})"  # the content may contain secrets
@@ -70,6 +73,7 @@ class ApiCall(NamedTuple):
     def make_conditions(self) -> dict[str, str]:
         """Return the precondition headers that guard against concurrent changes."""
         conditions = {"If-Match": self.if_match, "If-None-Match": "*" if self.must_be_new else ""}
+        conditions[IF_VERSION_HEADER] = str(self.if_version or "")
         return {name: value for name, value in conditions.items() if value}
 
 

@@ -66,12 +66,14 @@ class Page:
     Attributes:
         path: The path pattern, which may contain parameters, as in ``/console/services/{service}``.
         open_to_all: Whether the page is available without logging in, even if reads require a login.
+        checks_namespaces: Whether the handler itself rejects a namespace's title in the query.
     """
 
     method: str
     path: str
     handler: Callable[[PageRequest], Awaitable[web.StreamResponse]]
     open_to_all: bool = False
+    checks_namespaces: bool = False
 
     @cached_property
     def _pattern(self) -> re.Pattern[str]:

@@ -116,3 +116,37 @@ async def test_an_incomplete_list_of_clients_is_not_a_success(run, monkeypatch):
     await run("put app.yaml", "a: 1")
     monkeypatch.setattr(clients, "collect_reports", miss_a_replica)
     assert "did not respond: 1" in await run("clients app.yaml", status=1)
+
+
+@pytest.mark.slow
+async def test_an_outdated_release_is_promoted_only_with_the_current_version(run):
+    await run("put app.yaml", "a: 1")
+    await run("gray start app.yaml --tag blue", "a: 2")
+    await run("put app.yaml", "a: 3")
+    assert "base_version=2 (--base-version" in await run("gray promote app.yaml", status=1)
+    assert await run("get app.yaml") == "a: 3"
+    await run("gray promote app.yaml --base-version 2")
+    assert await run("get app.yaml") == "a: 2"
+
+
+@pytest.mark.slow
+async def test_a_second_release_by_address_requires_replace(run):
+    await run("gray start app.yaml --ip 10.0.0.7", "a: 1")
+    await run("gray start app.yaml --ip 10.0.0.7,10.0.0.8", "a: 2")
+    await run("gray start app.yaml --ip 10.0.0.8", "a: 2")
+    assert "content for 10.0.0.8" in await run("gray start app.yaml --ip 10.0.0.9", "a: 3", status=1)
+    assert "for 10.0.0.9" in await run("gray start app.yaml --ip 10.0.0.9 --replace", "a: 3")
+
+
+@pytest.mark.slow
+async def test_a_rollback_names_the_attributes_that_it_restores(run):
+    await run("put app.yaml", "a: 1")
+    await run("put app.yaml --type text", "a: 2")
+    assert "restored these attributes: type\n" in await run("rollback app.yaml")
+
+
+@pytest.mark.slow
+async def test_encrypted_content_cannot_be_edited(run, registry, monkeypatch):
+    monkeypatch.setenv("VISUAL", "true")
+    await registry.request("PUT", "/configs/a", data="cipher", headers={"Encrypted-Data-Key": "key"})
+    assert "a client has encrypted it" in await run("edit a", status=1)

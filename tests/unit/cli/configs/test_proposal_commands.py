@@ -85,3 +85,21 @@ async def test_the_level_survives_role_changes_and_manifests(run, registry):
     assert "not allowed to propose" in (await run("ann", "config propose app.yaml", "a", status=1)).stderr
     await run("root", "apply -f -", manifests)
     assert [g.level for g in registry.server.auth_records.roles["developers"].grants] == ["propose", "read"]
+
+
+@pytest.mark.parametrize("is_merged", [True, False])
+async def test_an_outdated_proposal_requires_a_base_version(run, is_merged):
+    async def name_proposal():
+        shown = await run("root", "config proposal show app.yaml -o json")
+        return f"app.yaml --etag {json.loads(shown.stdout)['etag']}"
+
+    await run("root", "config put app.yaml", "a: 4\n")
+    assert "--base-version 2" in (await run("ann", "config propose app.yaml", "a: 3\n")).stderr
+    for command in ("proposal publish", "rollout --proposal"):
+        refused = await run("root", f"config {command} {await name_proposal()}", status=1)
+        assert "undo those changes" in refused.stderr
+    if is_merged:
+        await run("ann", "config propose app.yaml --base-version 2", "a: 3\n")
+    option = "" if is_merged else "--base-version 2"
+    await run("root", f"config proposal publish {await name_proposal()} {option}")
+    assert (await run("ann", "config get app.yaml")).stdout == "a: 3\n"

@@ -207,7 +207,8 @@ async def test_a_registration_in_the_console_is_a_change_only_once(registry, tra
 
 async def test_a_proposal_with_a_new_note_or_base_version_is_a_change(registry, trail):
     propose, publish = "PUT /configs/{dataId}/proposal", "PUT /configs/{dataId}"
-    for line in (propose, f"{propose}?note=a", publish, f"{propose}?note=a", f"{propose}?note=a"):
+    rebase = f"{propose}?note=a&base_version=1"
+    for line in (propose, f"{propose}?note=a", publish, rebase, rebase):
         assert await send(registry, line, CONTENT, registry.root) < 300
     assert [event[3] for event in trail.take()] == ["success"] * 4 + ["unchanged"]
 

@@ -118,6 +118,8 @@ BATCH = json.dumps({"configs": [{"data_id": "db.properties", "text": "a=1"}]})
 @for_each("headers", [{}, {"If-Match": "*"}])
 async def test_only_readers_see_stored_fields(registry, method, path, data, headers):
     for user in ("ann", "root"):
+        # A release that is older than the regular version could not be promoted.
+        await registry.exchange("DELETE", f"{CONFIG}/gray/beta", headers=log_in("root"))
         for target, content in (
             (f"{CONFIG}?{urlencode(STORED)}", "third"),
             (f"{CONFIG}?note=stored-note", "fourth"),

@@ -243,7 +243,8 @@ async def test_publishing_fails_after_either_side_has_changed(team, changes):
     assert await team.send("will", "GET", f"{CONFIG}/history") == history
     proposal = await team.send("will", "GET", PROPOSAL)
     assert proposal["etag"] not in str(refusal)
-    await team.publish(proposal["etag"])
+    path = f"{PROPOSAL}/publish?base_version={proposal['current_version']}"
+    await team.send("will", "POST", path, **{"If-Match": f'"{proposal["etag"]}"'})
     assert await team.send("will", "GET", CONFIG) == proposal["content"]
 
 

@@ -108,9 +108,9 @@ async def test_a_writer_can_propose_content_but_nothing_else(registry, team):
 async def test_a_decision_fails_after_the_configuration_has_changed(registry, team, step):
     ann, bob, _ = team
     await propose(ann, "a: 2")
-    assert "does not undo" not in await bob.open(REVIEW)
+    assert "would undo" not in await bob.open(REVIEW)
     await registry.request("PUT", "/configs/app.yaml", data=b"a: 9", token=registry.root)
-    assert "does not undo" in await bob.submit(step=step)
+    assert "would undo" in await bob.submit(step=step)
     for etag in ("", "*", '"\n'):
         await bob.submit(step=step, etag=etag)
         assert bob.status in {400, 412}

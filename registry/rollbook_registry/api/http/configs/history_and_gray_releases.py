@@ -34,6 +34,7 @@ from rollbook_registry.api.declarations.dry_run import allow_dry_run
 from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.api.declarations.route_types import TEXT, ResponseSpec, Route, RouteParameter
 from rollbook_registry.api.http.configs.parameters_and_etags import (
+    BASE_VERSION,
     DATA_ID,
     KEY_PARAMETERS,
     NOTE,
@@ -273,7 +274,7 @@ class ConfigVersionsApi:
                     f"{gray}/{{gray}}",
                     operation_id="publish_gray_config",
                     handler=self.put_gray_version,
-                    parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, IPS, CLIENTS, NOTE),
+                    parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, IPS, CLIENTS, NOTE, BASE_VERSION),
                     body=TEXT_BODY,
                     responses=(ResponseSpec(200, "The gray release was published.", type=GrayVersion),),
                     extra_error_codes=WRITE_ERRORS,
@@ -307,7 +308,7 @@ class ConfigVersionsApi:
                 f"{gray}/{{gray}}/promote",
                 operation_id="promote_gray_config",
                 handler=self.promote_gray_version,
-                parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, REPLACED_MD5, NOTE),
+                parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, REPLACED_MD5, NOTE, BASE_VERSION),
                 responses=(
                     ResponseSpec(200, "The gray release is now the regular version.", type=ConfigInfo),
                 ),
@@ -397,12 +398,12 @@ class ConfigVersionsApi:
         self, old_key: ConfigKey, old_name: str, key: ConfigKey, name: str
     ) -> tuple[StoredConfig, StoredConfig]:
         """Return the old and new sides of a diff. The caller must have authorized reading both."""
-        new = await self._find_side(key, name or FORMAL, "to")
+        new = await self.find_side(key, name or FORMAL, "to")
         if old_name or old_key != key or new.key.gray != FORMAL:
-            return await self._find_side(old_key, old_name or FORMAL, "from"), new
+            return await self.find_side(old_key, old_name or FORMAL, "from"), new
         return await self._restore_version(key, self._find_previous_number(key, new.record.version)), new
 
-    async def _find_side(self, key: ConfigKey, text: str, field: str) -> StoredConfig:
+    async def find_side(self, key: ConfigKey, text: str, field: str) -> StoredConfig:
         """Look up a version by its number, by the name of a gray release, or as ``formal``."""
         if text.isdigit():
             return await self._restore_version(key, _parse_version_number(text, field))
@@ -448,7 +449,7 @@ class ConfigVersionsApi:
         """
         key = build_config_key(values)
         await self._authorize_reader(request, key)
-        config = await self._find_side(key, values[VERSION_NAME_IN_PATH], "gray")
+        config = await self.find_side(key, values[VERSION_NAME_IN_PATH], "gray")
         return make_config_reply(config, "").make_aiohttp_response()
 
     async def put_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
@@ -463,7 +464,7 @@ class ConfigVersionsApi:
         config = await self._center.writer.publish(
             key,
             await read_config_text(request),
-            author=author,
+            author=author._replace(base_version=values[BASE_VERSION]),
             condition=make_write_condition(request, author),
             details=ConfigDetails(encrypted_data_key=request.headers.get(ENCRYPTED_DATA_KEY_HEADER)),
             gray=gray,
@@ -500,6 +501,7 @@ class ConfigVersionsApi:
 
         This atomically makes its content the regular version and ends the release. `If-Match` is a
         precondition on the gray release, and `md5` is a precondition on the regular version that it replaces.
+        Without `md5`, the release must be based on the current regular version.
         """
         key = build_config_key(values)
         author = await authorize_author(self._center, request, key, values[NOTE])
@@ -507,7 +509,7 @@ class ConfigVersionsApi:
         config = await self._center.writer.promote(
             key,
             values[GRAY_IN_PATH],
-            author=author,
+            author=author._replace(base_version=values[BASE_VERSION]),
             condition=make_write_condition(request, author),
             formal_condition=None
             if replaced is None

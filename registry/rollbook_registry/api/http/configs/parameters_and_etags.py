@@ -196,6 +196,18 @@ NOTE: Final = RouteParameter(
     default="",
     example="Raise the timeout",
 )
+BASE_VERSION: Final[RouteParameter[int | None]] = RouteParameter(
+    name="base_version",
+    description="The latest regular version whose changes you have merged into the content or chosen to "
+    "discard, or 0 if there is no regular version. By default, a gray release or proposal stays based on the "
+    "version that was current when it was created. Publishing it to all clients fails with 409 if the "
+    "regular content has changed since its base.",
+    schema={"type": "integer", "minimum": 0, "maximum": 10**15},
+    parse_value=parameters.make_integer_parameter(
+        "base_version", 0, minimum=0, maximum=10**15, description=""
+    ).parse_value,
+    default=None,
+)
 
 
 def _make_detail_parameter(name: str, description: str, **schema: Any) -> RouteParameter[str | None]:

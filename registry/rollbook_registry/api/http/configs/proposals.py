@@ -12,6 +12,7 @@ from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER
 from rollbook_registry.api.declarations.parameters import NAMESPACE_FILTER, make_integer_parameter
 from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.configs.parameters_and_etags import (
+    BASE_VERSION,
     KEY_PARAMETERS,
     NOTE,
     READ_ERRORS,
@@ -79,7 +80,7 @@ class ProposalsApi:
                 path,
                 operation_id="propose_config",
                 handler=self.put_proposal,
-                parameters=(*KEY_PARAMETERS, NOTE),
+                parameters=(*KEY_PARAMETERS, NOTE, BASE_VERSION),
                 body=TEXT_BODY,
                 responses=(ResponseSpec(200, "The proposal is waiting for review.", type=ProposalInfo),),
                 extra_error_codes=(*READ_ERRORS[1:], "conflict", "limit_reached"),
@@ -100,7 +101,7 @@ class ProposalsApi:
                 f"{path}/publish",
                 operation_id="publish_config_proposal",
                 handler=self.publish_proposal,
-                parameters=(*KEY_PARAMETERS, NOTE, BETA_VERSION),
+                parameters=(*KEY_PARAMETERS, NOTE, BETA_VERSION, BASE_VERSION),
                 responses=(ResponseSpec(200, "The proposal is now the regular version.", type=ConfigInfo),),
                 extra_error_codes=WRITE_ERRORS,
                 requires_write_access=True,
@@ -137,6 +138,7 @@ class ProposalsApi:
         """
         key = build_config_key(values)
         author = await self._authorize(request, key, PROPOSE, values[NOTE])
+        author = author._replace(base_version=values[BASE_VERSION])
         details = ConfigDetails(encrypted_data_key=request.headers.get(ENCRYPTED_DATA_KEY_HEADER))
         content = await read_config_text(request)
         proposal = await self._center.writer.propose(key, content, author=author, details=details)
@@ -166,6 +168,7 @@ class ProposalsApi:
         """
         key, match = build_config_key(values), request.headers.get("If-Match")
         author = await self._authorize(request, key, WRITE, values[NOTE])
+        author = author._replace(base_version=values[BASE_VERSION])
         if match is None:
             raise missing_value("If-Match", "the etag of the proposal that you reviewed")
         config = await self._center.writer.publish_proposal(
