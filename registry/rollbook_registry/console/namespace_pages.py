@@ -125,7 +125,7 @@ class NamespacePages:
             check_permission=require_administrator(_CHANGE),
             result=gettext("Namespace %(name)s saved.", name=name),
             back=NAMESPACES_PATH,
-            version=compute_version(record),
+            version=compute_version(stored),
         )
 
     async def open_deletion(self, request: PageRequest) -> Action:

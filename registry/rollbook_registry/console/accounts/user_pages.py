@@ -116,6 +116,7 @@ class UserPages:
                     "administrator": values.has_flag("administrator"),
                     "add_roles": values.get_flags(_ROLE_PREFIX),
                 },
+                is_new=True,
             )
 
         return Action(
@@ -184,6 +185,15 @@ class UserPages:
             self._users.check_has_effect(viewer)
             permissions.check_can_set_password(viewer, name)
 
+        def make_call(values: FormValues) -> ApiCall:
+            if is_own and values.get_raw("confirmation") != values.get_raw("password"):
+                raise Problem("bad_value", Phrase("the passwords do not match"), field="confirmation")
+            return _make_call(name, {"password": values.get_raw("password"), "end_sessions": True})
+
+        # A typo in the viewer's own password could lock out the only administrator.
+        confirmation = FormField(
+            name="confirmation", label=gettext("Repeat the password"), kind="password", required=True
+        )
         return Action(
             title=gettext("Change password for %(name)s", name=name),
             effect=gettext(
@@ -192,10 +202,8 @@ class UserPages:
                 name=name,
             ),
             button=gettext("Change password"),
-            fields=(_make_password_field(),),
-            make_call=lambda values: _make_call(
-                name, {"password": values.get_raw("password"), "end_sessions": True}
-            ),
+            fields=(_make_password_field(), confirmation) if is_own else (_make_password_field(),),
+            make_call=make_call,
             check_permission=check_permission,
             result=gettext("Password changed for %(name)s.", name=name)
             + (gettext(" Log in with your new password.") if is_own else ""),
@@ -277,5 +285,6 @@ def _make_administrator_field(*, is_administrator: bool) -> FormField:
     )
 
 
-def _make_call(username: str, body: dict[str, Any]) -> ApiCall:
-    return ApiCall("put_user", {"username": username}, body=drop_empty(body))
+def _make_call(username: str, body: dict[str, Any], *, is_new: bool = False) -> ApiCall:
+    call = ApiCall("put_user", {"username": username}, body=drop_empty(body))
+    return call._replace(must_be_new=True) if is_new else call._replace(if_match="*")

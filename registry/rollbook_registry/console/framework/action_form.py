@@ -5,6 +5,9 @@ the equivalent ``curl`` command, and executes it on submission. The action is re
 for every request, so a changed version reveals that someone else has edited the record. The version is
 compared with this replica's copy, so the API call also needs a precondition to cover a change that is still
 being committed or replicated (see `ApiCall.if_unchanged`).
+
+After a conflict, the form returns with the viewer's edits applied to the current record. To tell which fields
+the viewer has edited, the form carries a fingerprint of each value that it started with.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import hashlib
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import parse_qsl, urlencode
 
 import msgspec
 from aiohttp import web
@@ -41,6 +45,7 @@ if TYPE_CHECKING:
 STEP_FIELD: Final = "step"
 PREVIEW_STEP: Final = "preview"
 VERSION_FIELD: Final = "version"
+BASELINE_FIELD: Final = "baseline"
 ADD_ROW_STEP: Final = "add"
 REMOVE_ROW_STEP: Final = "remove-{}"
 
@@ -59,9 +64,10 @@ class Action:
         make_call: Builds the API call, or a list of calls to execute in order. Raises a `Problem` that names
             the field if a value is invalid.
         check_permission: Raises the `Problem` that the API would return if the viewer lacks permission.
-        result: The confirmation message shown on success.
+        result: The confirmation message shown on success, or a function that derives it from the new state.
         back: The path to redirect to on success, or a function that derives it from the form.
-        version: A fingerprint of the record being edited, used to detect concurrent changes.
+        version: A fingerprint of the record being edited, used to detect concurrent changes. If it becomes
+            ``compute_version(None)`` while the form is open, the form refuses to recreate the record.
         deletion: The path of the page that deletes the same record, if there is one.
         difference: A diff of the content that the action changes.
         instances: The instances to list on the form, if the action changes several.
@@ -76,7 +82,7 @@ class Action:
     button: str
     make_call: Callable[[FormValues], ApiCall | list[ApiCall]]
     check_permission: Callable[[ClientIdentity], None]
-    result: str
+    result: str | Callable[[], str]
     back: str | Callable[[FormValues], str]
     fields: tuple[FormField, ...] = ()
     version: str = ""
@@ -97,6 +103,7 @@ class ActionView(NamedTuple):
         problem: The error from the last attempt. It is shown next to its field if the form has that field.
         command: The equivalent ``curl`` command, or an empty string while a value is invalid.
         is_outdated: Whether the last attempt failed because someone else had changed the record.
+        conflicts: The current value of each field that both the viewer and someone else have changed.
     """
 
     action: Action
@@ -107,6 +114,7 @@ class ActionView(NamedTuple):
     problem_field: str
     command: str
     is_outdated: bool
+    conflicts: dict[str, str]
 
 
 class ActionPages:
@@ -128,7 +136,7 @@ class ActionPages:
 
         async def show_form(request: PageRequest) -> web.Response:
             action = await open_action(request)
-            values = FormValues.from_fields(action.fields).replace(version=action.version)
+            values = _mark_as_current(action, FormValues.from_fields(action.fields))
             return await self._render(request, action, values)
 
         async def handle_form(request: PageRequest) -> web.Response:
@@ -140,10 +148,10 @@ class ActionPages:
             try:
                 reject_namespace_title(values.get_text("namespace"), "namespace")
                 if values.get_text(STEP_FIELD) == PREVIEW_STEP:
-                    action.make_call(values)
+                    action.make_call(values.restore_unedited(action.fields))
                     return await self._render(request, action, values)
                 action.check_permission(request.viewer)
-                calls = _make_calls(action, values)
+                calls = _make_calls(action, values.restore_unedited(action.fields))
                 _check_version(values, action)
                 action.check_new(values)
                 for call in calls:
@@ -151,7 +159,8 @@ class ActionPages:
             except Problem as problem:
                 return await self._render(request, action, values, problem)
             back = action.back if isinstance(action.back, str) else action.back(values)
-            return self._sessions.redirect_with_notice(request.http, back, action.result)
+            result = action.result if isinstance(action.result, str) else action.result()
+            return self._sessions.redirect_with_notice(request.http, back, result)
 
         return [Page("GET", path, show_form), Page("POST", path, handle_form)]
 
@@ -161,8 +170,13 @@ class ActionPages:
         # Keep the form's original version until the viewer has seen the conflict error. Otherwise, adding a
         # row or correcting a value would hide a concurrent change.
         is_outdated = problem is not None and problem.field in _OUTDATED
-        if is_outdated:
-            values = values.replace(version=action.version)
+        conflicts: dict[str, str] = {}
+        if (
+            is_outdated
+            and values.get_text(VERSION_FIELD) != action.version
+            and not _is_deleted(values, action)
+        ):
+            values, conflicts = _merge_edits(action, values)
         view = ActionView(
             action=action,
             values=values,
@@ -172,6 +186,7 @@ class ActionPages:
             problem_field=_find_problem_field(action, problem),
             command=self._format_command(request, action, values),
             is_outdated=is_outdated,
+            conflicts=conflicts,
         )
         viewer, path = request.viewer, request.http.path
         status = problem.status if problem is not None else web.HTTPOk.status_code
@@ -210,23 +225,56 @@ def _add_or_remove_row(action: Action, values: FormValues) -> FormValues | None:
 
 def check_name_is_free(field: str, name: str, taken: Container[str]) -> None:
     if name in taken:
-        raise Problem(
-            "conflict", Phrase("%(field)s %(name)s already exists", field=field, name=name), field=field
-        )
+        raise make_exists_error(field, name)
+
+
+def make_exists_error(field: str, name: str) -> Problem:
+    return Problem(
+        "conflict", Phrase("%(field)s %(name)s already exists", field=field, name=name), field=field
+    )
+
+
+def _mark_as_current(action: Action, values: FormValues) -> FormValues:
+    """Record in a form that its values are based on the current state of the record."""
+    current = FormValues.from_fields(action.fields)
+    texts = {field.name: current.format_field(field) for field in action.fields}
+    baseline = urlencode({name: compute_version(text) for name, text in texts.items() if text})
+    return values.replace(version=action.version, baseline=baseline)
+
+
+def _merge_edits(action: Action, values: FormValues) -> tuple[FormValues, dict[str, str]]:
+    """Apply the viewer's edits to the current record, and return the form's values and its conflicts."""
+    baseline = dict(parse_qsl(values.get_text(BASELINE_FIELD)))
+    current = FormValues.from_fields(action.fields)
+    conflicts = {}
+    for field in action.fields:
+        original = baseline.get(field.name, compute_version(""))
+        typed, stored = values.format_field(field), current.format_field(field)
+        if typed == stored:
+            continue
+        if compute_version(typed) == original:
+            values = values.reset_field(field)
+        elif compute_version(stored) != original:
+            conflicts[field.name] = stored
+    return _mark_as_current(action, values), conflicts
+
+
+def _is_deleted(values: FormValues, action: Action) -> bool:
+    return action.version == compute_version(None) and values.get_text(VERSION_FIELD) != action.version
 
 
 def _check_version(values: FormValues, action: Action) -> None:
+    # A repeated submission that reaches another replica also ends up here, so these messages must not claim
+    # that the viewer's change has failed.
+    if _is_deleted(values, action):
+        detail = Phrase("this record has been deleted since you opened the form")
+        raise Problem("conflict", detail, field=IF_MATCH)
     if values.get_text(VERSION_FIELD) != action.version:
-        raise Problem(
-            "conflict",
-            (
-                Phrase(
-                    "this record has changed since you opened the form. Nothing was written. Review the "
-                    "current values, or submit the form again to overwrite them"
-                )
-            ),
-            field=IF_MATCH,
+        detail = Phrase(
+            "this record has changed since you opened the form, because someone else edited it or the form "
+            "was submitted twice. Review the updated form, and submit it again if you still need your change"
         )
+        raise Problem("conflict", detail, field=IF_MATCH)
 
 
 def _find_problem_field(action: Action, problem: Problem | None) -> str:

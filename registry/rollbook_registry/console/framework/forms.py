@@ -6,6 +6,7 @@ Only the syntax of a value is checked here. Ranges and other rules are left to t
 from __future__ import annotations
 
 import contextlib
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -26,7 +27,7 @@ from rollbook_registry.api.serving.middleware import read_limited_body
 from rollbook_registry.console.framework.api_calls import PASSWORD_PLACEHOLDER
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Container, Iterable, Mapping, Sequence
 
     from aiohttp import web
 
@@ -39,6 +40,11 @@ MAX_DETAIL_BYTES: Final = 128 * 1024
 _TEXT_LIMIT: Final = f"a description must be at most {MAX_DESCRIPTION_LENGTH} characters"
 MAX_CONTENT_FORM_BYTES: Final = 6 * MAX_CONFIG_BYTES + MAX_DETAIL_BYTES
 """Leaves room for the largest configuration, because a browser sends each line feed as ``%0D%0A``."""
+
+_AMBIGUOUS_NUMBER: Final = re.compile(r"(?!0,)[^,]+,\d{3}")
+"""Matches ``1,000``, whose comma could separate thousands or decimals, but not ``1,5`` or ``0,125``."""
+
+_PAIR: Final = re.compile(r'("(?:[^"\\]|\\.)*"\s*|[^=]+)=(.*)')
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,10 +76,14 @@ class FormField:
 
 
 class FormValues:
-    """The submitted or initial values of a form. A missing field reads as an empty string."""
+    """The submitted or initial values of a form. A missing field reads as an empty string.
 
-    def __init__(self, values: Mapping[str, str]) -> None:
+    ``unedited`` names the fields that are known to contain their stored values (see `restore_unedited`).
+    """
+
+    def __init__(self, values: Mapping[str, str], unedited: Container[str] = ()) -> None:
         self._values = values
+        self.unedited = unedited
 
     @classmethod
     def from_fields(cls, fields: Iterable[FormField]) -> FormValues:
@@ -97,7 +107,24 @@ class FormValues:
     def replace(self, **values: str) -> FormValues:
         return FormValues({**self._values, **values})
 
-    def make_example(self, fields: Iterable[FormField]) -> FormValues:
+    def reset_field(self, field: FormField) -> FormValues:
+        if field.columns:
+            return self.replace_rows(field, field.rows)
+        return self.replace(**{field.name: field.value})
+
+    def format_field(self, field: FormField) -> str:
+        """Return a field's value as one string that is the same before and after a browser submits it."""
+        if field.columns:
+            return "\n".join("  ".join(row) for row in self.get_rows(field))
+        return re.sub(r"\r\n?", "\n", self.get_raw(field.name)).replace("\0", "\N{REPLACEMENT CHARACTER}")
+
+    def restore_unedited(self, fields: Sequence[FormField]) -> FormValues:
+        """Return values in which each field that the viewer left alone reads exactly as it is stored."""
+        stored = FormValues.from_fields(fields)
+        unedited = {f.name: f.value for f in fields if self.format_field(f) == stored.format_field(f)}
+        return FormValues({**self._values, **unedited}, unedited)
+
+    def make_example(self, fields: Sequence[FormField]) -> FormValues:
         """Return values for the ``curl`` preview, with passwords masked and required fields filled in."""
         shown = dict(self._values)
         for field in fields:
@@ -106,10 +133,12 @@ class FormValues:
                 shown[field.name] = PASSWORD_PLACEHOLDER
             elif field.required and not value:
                 shown[field.name] = field.placeholder
-        return FormValues(shown)
+        return FormValues(shown).restore_unedited(fields)
 
     def get_text(self, name: str) -> str:
-        """Return a value with surrounding whitespace removed and CRLF converted to LF."""
+        """Return a value. If it was typed, remove surrounding whitespace and convert CRLF to LF."""
+        if name in self.unedited:
+            return self.get_raw(name)
         return self.get_raw(name).strip().replace("\r\n", "\n")
 
     def get_raw(self, name: str) -> str:
@@ -128,6 +157,8 @@ class FormValues:
         text = self.get_text(name)
         if not text:
             return None
+        if _AMBIGUOUS_NUMBER.fullmatch(text):
+            raise bad_value(name, text, Phrase("a number without a thousands separator, such as 1000 or 1.5"))
         with contextlib.suppress(ValueError):
             number = float(text.replace(",", "."))
             if number == number and abs(number) != float("inf"):  # noqa: PLR0124  # rejects NaN
@@ -136,7 +167,8 @@ class FormValues:
 
     def get_integer(self, name: str) -> int | None:
         number = self.get_number(name)
-        if isinstance(number, float):
+        # Many languages write one thousand as "1.000", which must not be read as 1.
+        if isinstance(number, float) or "." in self.get_text(name):
             raise bad_value(name, self.get_text(name), Phrase("an integer"))
         return number
 
@@ -144,13 +176,13 @@ class FormValues:
         return [line.strip() for line in self.get_text(name).split("\n") if line.strip()]
 
     def get_pairs(self, name: str) -> dict[str, str]:
-        """Parse a field that contains one ``key=value`` pair per line."""
+        """Parse a field that contains one ``key=value`` pair per line, as written by `format_pairs`."""
         pairs: dict[str, str] = {}
         for line in self.get_lines(name):
-            key, equals, value = line.partition("=")
-            if not equals or not key.strip() or key.strip() in pairs:
+            pair = _PAIR.fullmatch(line)
+            if pair is None or _unquote(pair[1]) in pairs:
                 raise bad_value(name, line, Phrase("one KEY=VALUE pair per line, with no duplicate keys"))
-            pairs[key.strip()] = value.strip()
+            pairs[_unquote(pair[1])] = _unquote(pair[2])
         return pairs
 
 
@@ -197,7 +229,20 @@ def _make_invalid_form_error(max_fields: int) -> Problem:
 
 
 def format_pairs(pairs: Mapping[str, str]) -> str:
-    return "\n".join(f"{key}={value}" for key, value in pairs.items())
+    """Format one pair per line, using a JSON string for any key or value that would not survive parsing."""
+    return "\n".join(f"{_quote(key, is_key=True)}={_quote(value)}" for key, value in pairs.items())
+
+
+def _quote(text: str, *, is_key: bool = False) -> str:
+    is_plain = text.isprintable() and text == text.strip() and not text.startswith('"')
+    return text if is_plain and not (is_key and "=" in text) else msgspec.json.encode(text).decode()
+
+
+def _unquote(text: str) -> str:
+    try:
+        return msgspec.json.decode(text, type=str)
+    except msgspec.DecodeError:
+        return text.strip()
 
 
 def format_number_field(value: float | None) -> str:

@@ -59,9 +59,10 @@ class NamespaceSwitcher(NamedTuple):
     is_new: bool
 
     def search_namespaces(self, text: str) -> list[str]:
-        """Return the namespaces whose ID or title contains the text, ignoring case."""
+        """Return the namespaces whose ID or title contains the text, in any case, exact matches first."""
         wanted = text.lower()
-        return [n for n in self.choices if wanted in n.lower() or wanted in self.titles.get(n, "").lower()]
+        found = [n for n in self.choices if wanted in n.lower() or wanted in self.titles.get(n, "").lower()]
+        return sorted(found, key=lambda n: wanted not in {n.lower(), self.titles.get(n, "").lower()})
 
     def remember_choice(self, response: web.StreamResponse) -> None:
         if self.is_new:

@@ -69,6 +69,7 @@ _PRODUCTION: Final = re.compile(
     r"(?<![a-z])(?<!pre.)(?<!non.)(prod|production|prd|live)(?![a-z])|(?<![预非])生产|正式|线上"
 )
 _NAMESPACE_COLORS: Final = 7
+_SMALLEST_PERCENT: Final = 0.1
 
 _MINUTE: Final = 60
 _HOUR: Final = 3600
@@ -153,6 +154,7 @@ class Renderer:
             spans_namespaces=_spans_namespaces,
             static=self._make_static_url,
             store_advice=get_store_advice,
+            with_namespace=make_scoped_url,
             with_query=make_query_url,
             **constants,
         )
@@ -290,11 +292,13 @@ def format_iso_time(at: float) -> str:
 
 def format_number(value: float) -> str:
     """Format a number with thousands separators and no trailing zeros after the decimal point."""
-    return f"{value:,.0f}" if value == int(value) else f"{value:,.2f}".rstrip("0")
+    return f"{value:,.0f}" if value == int(value) else f"{value:,}"
 
 
 def format_percent(share: float) -> str:
     percent = 100 * share
+    if 0 < percent < _SMALLEST_PERCENT:
+        return f"<{_SMALLEST_PERCENT}%"
     return f"{percent:.1f}%" if 0 < percent < 10 and percent != int(percent) else f"{percent:.0f}%"  # noqa: PLR2004
 
 
@@ -332,3 +336,16 @@ def make_query_url(path: str, query: Mapping[str, object], **changes: object) ->
     """Build a URL from a path and a query with ``changes`` applied, omitting empty parameters."""
     pairs = {name: value for name, value in {**query, **changes}.items() if value not in {"", None}}
     return f"{path}?{urlencode(pairs)}" if pairs else path
+
+
+def make_scoped_url(path: str, query: Mapping[str, object] | None = None, **changes: object) -> str:
+    """Like `make_query_url`, but always name a namespace, which defaults to that of the current page.
+
+    An empty value selects all namespaces. Without the parameter, the link would follow the cookie, which
+    another tab may have changed.
+    """
+    pairs = {"namespace": _get_current_namespace(), **(query or {}), **changes}
+    url = make_query_url(path, pairs)
+    if pairs["namespace"]:
+        return url
+    return f"{url}&namespace=" if "?" in url else f"{url}?namespace="

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import dataclasses
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rollbook.errors import Problem
+from rollbook.model import EntryRef
 from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
-    DEFAULT_GROUP,
-    DEFAULT_NAMESPACE,
     format_url_host,
-    make_service_key,
 )
+from rollbook.model.records import RESOURCE_METADATA_KEY
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.program.pacing import run_paced
 from rollbook_registry.console.framework.action_form import Action, compute_version
-from rollbook_registry.console.framework.allowed_actions import Abilities, make_ref
+from rollbook_registry.console.framework.allowed_actions import Abilities, find_refusal, make_ref
 from rollbook_registry.console.framework.api_calls import make_service_call
 from rollbook_registry.console.framework.forms import (
     FormField,
@@ -27,7 +25,14 @@ from rollbook_registry.console.framework.forms import (
     format_pairs,
 )
 from rollbook_registry.console.framework.rendering import make_instance_url, make_service_url
-from rollbook_registry.console.services.service_settings import make_check_fields, read_check, read_service
+from rollbook_registry.console.services.service_settings import (
+    make_check_fields,
+    make_metadata_field,
+    make_service_fields,
+    read_check,
+    read_service,
+    read_service_fields,
+)
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.reports.explanations import find_listed_instance
@@ -35,7 +40,7 @@ from rollbook_registry.naming.reports.memberships import list_instance_membershi
 from rollbook_registry.naming.state.effective_overrides import find_counterparts
 
 if TYPE_CHECKING:
-    from rollbook.model import EntryRef, Instance
+    from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
@@ -47,10 +52,11 @@ if TYPE_CHECKING:
 INSTANCE_PATH = "/console/services/{namespace}/{group}/{service}/instances/{key}"
 
 
-def _make_reason_field() -> FormField:
+def _make_reason_field(reason: str = "") -> FormField:
     return FormField(
         name="reason",
         label=gettext("Reason"),
+        value=reason,
         help=gettext("Optional. Shown on the instance page to explain this change to others."),
         placeholder=gettext("Disk replacement"),
     )
@@ -81,6 +87,7 @@ class InstanceActions:
     async def open_offline(self, request: PageRequest) -> Action:
         service, ref = read_instance(request)
         self._find_instance(ref)
+        state = self._get_offline_state(ref)
 
         def make_call(values: FormValues) -> ApiCall:
             reason = values.get_text("reason")
@@ -97,7 +104,8 @@ class InstanceActions:
             ),
             button=gettext("Take offline"),
             holds_back_traffic=True,
-            fields=(_make_reason_field(),),
+            fields=(_make_reason_field(state.reason),),
+            version=compute_version(state),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_offline(viewer, ref),
             result=gettext(
@@ -129,13 +137,29 @@ class InstanceActions:
             button=gettext("Bring online"),
             make_call=lambda _: make_service_call("online", service, instance=ref.key),
             check_permission=lambda viewer: self._can.check_offline(viewer, ref),
-            result=gettext(
-                "%(address)s is back online in %(service)s.",
-                address=_format_address(ref),
-                service=service.name,
-            ),
+            result=lambda: self._describe_online_result(ref),
             back=make_instance_url(service, ref.key),
+            version=compute_version(self._get_offline_state(ref)),
         )
+
+    def _get_offline_state(self, ref: EntryRef) -> Override:
+        """Return the part of an instance's override that the offline and online forms change."""
+        override = self._registry.catalog.find_override(ref)
+        if override is None or override.enabled is not False:
+            return Override()
+        return Override(enabled=False, reason=override.reason)
+
+    def _describe_online_result(self, ref: EntryRef) -> str:
+        instance = find_listed_instance(self._registry.catalog, ref)
+        names = {"address": _format_address(ref), "service": ref.service}
+        # If another replica deleted the override first, this replica may not have been notified yet.
+        if instance is None or self._get_offline_state(ref).enabled is False:
+            return gettext("%(address)s is no longer marked offline in %(service)s.", **names)
+        if not instance.enabled:
+            return gettext(
+                "%(address)s is still offline in %(service)s, because it registered as disabled.", **names
+            )
+        return gettext("%(address)s is back online in %(service)s.", **names)
 
     async def open_all_services(self, request: PageRequest, *, offline: bool) -> Action:
         """Take an instance's pod or address offline, or bring it back, in all of its services."""
@@ -182,6 +206,7 @@ class InstanceActions:
             effect=effect,
             button=gettext("Take offline") if offline else gettext("Bring online"),
             instances=refs,
+            version=compute_version(refs),
             holds_back_traffic=offline,
             fields=(_make_reason_field(),) if offline else (),
             make_call=make_calls,
@@ -234,7 +259,7 @@ class InstanceActions:
             ),
             button=gettext("Save override"),
             holds_back_traffic=True,
-            fields=(weight, metadata, dataclasses.replace(_make_reason_field(), value=override.reason)),
+            fields=(weight, metadata, _make_reason_field(override.reason)),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_override(
                 viewer, ref, gettext_noop("override an instance")
@@ -259,7 +284,7 @@ class InstanceActions:
         else:
             effect = gettext(
                 "Clients of %(service)s will see the instance's registered values again. If the "
-                "override took the instance offline, it will come back online.",
+                "override took the instance offline, it will come back online unless it registered as disabled.",
                 service=service.name,
             )
         return Action(
@@ -267,9 +292,7 @@ class InstanceActions:
             effect=effect,
             button=gettext("Delete override"),
             make_call=lambda _: call,
-            check_permission=lambda viewer: self._can.check_override(
-                viewer, ref, gettext_noop("delete an override")
-            ),
+            check_permission=lambda viewer: self._check_can_delete_override(viewer, ref),
             result=gettext("Override deleted for %(address)s.", address=_format_address(ref)),
             back=make_instance_url(service, ref.key),
             version=compute_version(stored),
@@ -279,7 +302,12 @@ class InstanceActions:
     async def open_removal(self, request: PageRequest) -> Action:
         service, ref = read_instance(request)
         instance = self._find_instance(ref)
-        if instance.ephemeral:
+        record = self._records.persistent_instances.get(ref)
+        override = self._records.overrides.get(ref)
+        if record is None or self._registry.catalog.registrations.find_registrations(
+            ref, include_operators=False
+        ):
+            calls, version = [make_service_call("deregister", service, instance=ref.key)], ""
             effect = gettext(
                 "This instance will be removed from %(service)s immediately. If the application is "
                 "still running, it will register again on its next heartbeat. To keep it out of "
@@ -287,17 +315,37 @@ class InstanceActions:
                 service=service.name,
             )
         else:
+            calls = [
+                make_service_call("delete_instance_record", service, instance=ref.key).if_unchanged(record)
+            ]
+            version = compute_version((record, override))
             effect = gettext(
                 "This persistent instance will be permanently deleted from %(service)s, and its health "
                 "checks will stop. Clients are notified immediately.",
                 service=service.name,
             )
+            # The API keeps the override, so that an instance stays offline if a program recreates it.
+            # Do the same for an instance of a custom resource, which the operator is about to recreate.
+            is_managed = RESOURCE_METADATA_KEY in record.entry.metadata
+            if override is not None and (
+                is_managed or find_refusal(lambda: self._check_can_delete_override(request.viewer, ref))
+            ):
+                effect += gettext(
+                    " Its override will remain, and will apply to a new instance at this address."
+                )
+            elif override is not None:
+                # Delete the override last, so that an offline instance never receives requests in between.
+                calls.append(
+                    make_service_call("delete_override", service, instance=ref.key).if_unchanged(override)
+                )
+                effect += gettext(" Its override will also be deleted.")
         return Action(
             title=gettext("Remove %(address)s", address=_format_address(ref)),
             effect=effect,
             button=gettext("Remove instance"),
             is_destructive=True,
-            make_call=lambda _: make_service_call("deregister", service, instance=ref.key),
+            make_call=lambda _: calls,
+            version=version,
             check_permission=lambda viewer: self._can.check_remove(viewer, service, instance),
             result=gettext(
                 "Removed %(address)s from %(service)s.", address=_format_address(ref), service=service.name
@@ -306,10 +354,25 @@ class InstanceActions:
         )
 
     async def open_registration(self, request: PageRequest) -> Action:
-        known = {name: request.get_text(name) for name in ("service", "namespace", "group")}
+        def check_new(values: FormValues) -> None:
+            service = read_service_fields(values)
+            ref = EntryRef(
+                service=service.name,
+                namespace=service.namespace,
+                group=service.group,
+                ip=values.get_text("ip"),
+                port=values.get_integer("port") or 0,
+                cluster=values.get_text("cluster") or DEFAULT_CLUSTER,
+            )
+            listed = find_listed_instance(self._registry.catalog, ref)
+            if request.can_read(service) and listed is not None and listed.cluster == ref.cluster:
+                detail = Phrase(
+                    "an instance is already registered at %(address)s", address=_format_address(ref)
+                )
+                raise Problem("conflict", detail, field="ip")
 
         def make_call(values: FormValues) -> ApiCall:
-            service = _read_service(values)
+            service = read_service_fields(values)
             body: dict[str, Any] = {
                 "ip": values.get_text("ip"),
                 "port": values.get_integer("port"),
@@ -318,7 +381,9 @@ class InstanceActions:
                 "metadata": values.get_pairs("metadata"),
                 "check": read_check(values),
             }
-            return make_service_call("register", service, {**drop_empty(body), "ephemeral": False})
+            return make_service_call(
+                "register", service, {**drop_empty(body), "ephemeral": False}
+            ).if_unchanged(None)
 
         return Action(
             title=gettext("Register a persistent instance"),
@@ -329,19 +394,7 @@ class InstanceActions:
             ),
             button=gettext("Register instance"),
             fields=(
-                FormField(
-                    name="service",
-                    label=gettext("Service"),
-                    value=known["service"],
-                    required=True,
-                    placeholder="orders-db",
-                ),
-                FormField(
-                    name="namespace",
-                    label=gettext("Namespace"),
-                    value=known["namespace"] or DEFAULT_NAMESPACE,
-                ),
-                FormField(name="group", label=gettext("Group"), value=known["group"] or DEFAULT_GROUP),
+                *make_service_fields(request, "orders-db"),
                 FormField(
                     name="ip",
                     label=gettext("Address"),
@@ -354,20 +407,18 @@ class InstanceActions:
                 ),
                 FormField(name="cluster", label=gettext("Instance cluster"), placeholder=DEFAULT_CLUSTER),
                 FormField(name="weight", label=gettext("Weight"), kind="number", placeholder="1"),
-                FormField(
-                    name="metadata",
-                    label=gettext("Metadata"),
-                    kind="lines",
-                    help=gettext("One KEY=VALUE pair per line."),
-                    placeholder="version=2",
-                ),
+                make_metadata_field({}),
                 *make_check_fields(None),
             ),
             make_call=make_call,
             check_permission=self._can.check_register,
+            check_new=check_new,
             result=gettext("Instance registered. The first health check may take a few seconds."),
-            back=lambda values: make_service_url(_read_service(values)),
+            back=lambda values: make_service_url(read_service_fields(values)),
         )
+
+    def _check_can_delete_override(self, viewer: ClientIdentity, ref: EntryRef) -> None:
+        self._can.check_override(viewer, ref, gettext_noop("delete an override"))
 
     def _find_instance(self, ref: EntryRef) -> Instance:
         instance = find_listed_instance(self._registry.catalog, ref)
@@ -386,11 +437,3 @@ def read_instance(request: PageRequest) -> tuple[ServiceKey, EntryRef]:
 
 def _format_address(ref: EntryRef) -> str:
     return f"{format_url_host(ref.ip)}:{ref.port}"
-
-
-def _read_service(values: FormValues) -> ServiceKey:
-    return make_service_key(
-        values.get_text("service"),
-        namespace=values.get_text("namespace") or DEFAULT_NAMESPACE,
-        group=values.get_text("group") or DEFAULT_GROUP,
-    )

@@ -15,13 +15,10 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import (
-    DEFAULT_GROUP,
-    DEFAULT_NAMESPACE,
     ServiceKey,
     check_group,
     check_namespace,
     check_service,
-    make_service_key,
     parse_instance_key,
 )
 from rollbook.selector import parse_selector
@@ -37,7 +34,7 @@ from rollbook_registry.configs.core.search import ConfigFilter, make_name_patter
 from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADER
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.recent_searches import get_search_text, start_search
-from rollbook_registry.console.framework.rendering import format_address, format_namespace, make_service_url
+from rollbook_registry.console.framework.rendering import format_address, format_namespace
 from rollbook_registry.console.framework.sessions_and_csrf import SEARCH_PATH
 from rollbook_registry.console.text.translation import translate
 from rollbook_registry.console.views.incidents import Incident, group_incidents
@@ -137,7 +134,6 @@ class ServicePages:
             Page("GET", "/console/services", self.show_services),
             Page("GET", SERVICE_PATH, self.show_service),
             Page("GET", f"{SERVICE_PATH}/instances/{{key}}", self.show_instance),
-            Page("GET", "/console/new-service", self.name_service),
             Page("GET", "/console/nodes", self.show_nodes),
             Page("GET", "/console/nodes/{node}", self.show_node),
             Page("GET", SEARCH_PATH, self.show_search),
@@ -232,20 +228,6 @@ class ServicePages:
     def _find_down(self, request: PageRequest) -> set[ServiceKey]:
         return {o.key for o in self._registry.outages.list_outages(request.can_read, request.namespace)}
 
-    async def name_service(self, request: PageRequest) -> web.Response:
-        """Prompt for the name of a new service, then redirect to its settings form."""
-        name, namespace = request.get_text("service"), request.get_text("namespace")
-        if name:
-            key = make_service_key(
-                name,
-                namespace=namespace or DEFAULT_NAMESPACE,
-                group=request.get_text("group") or DEFAULT_GROUP,
-            )
-            raise web.HTTPSeeOther(f"{make_service_url(key)}/settings")
-        return self._renderer.render_page(
-            "service_new.html", request.namespace, viewer=request.viewer, path="/console/services"
-        )
-
     async def show_service(self, request: PageRequest) -> web.Response:
         key = parse_service_path(request)
         subscribers, dependencies, suspects = await asyncio.gather(
@@ -274,7 +256,12 @@ class ServicePages:
         if view.shares.subsets:
             steps = check_dubbo_split(self._registry.catalog, key, request.can_read, time.time())
             view = view._replace(dubbo=await run_paced(steps))
-        return self._renderer.render_page("service.html", view, viewer=request.viewer, path=request.http.path)
+        # A live update would take an error status for a lost connection.
+        is_rejected = view.wanted.problem is not None and REFRESH_HEADER not in request.http.headers
+        status = web.HTTPBadRequest.status_code if is_rejected else web.HTTPOk.status_code
+        return self._renderer.render_page(
+            "service.html", view, viewer=request.viewer, path=request.http.path, status=status
+        )
 
     async def _find_dependencies(self, key: ServiceKey, *, use_cache: bool) -> set[ServiceKey]:
         """Return the services that a service calls. Live updates use a cache, because this needs a scan."""
@@ -344,6 +331,7 @@ class ServicePages:
                     catalog.services, lambda e: in_scope(e.service) and text in format_address(e.key).lower()
                 )
             )
+            removed.sort(key=lambda e: text not in {parse_instance_key(e.key).ip, format_address(e.key)})
             wanted = ConfigFilter(namespace=namespace, data_id=make_name_pattern(found.text))
             try:
                 if self._configs.enabled:
@@ -352,6 +340,7 @@ class ServicePages:
                         request.viewer, found.text, scope, after=after, limit=MAX_FOUND
                     )
                 deleted = [c.key.config for c in await self._configs.search_deleted(wanted, request.viewer)]
+                deleted.sort(key=lambda key: key.data_id.lower() != text)
             except Problem as problem:
                 error = problem.detail  # services must remain searchable while the record store is down
         view = SearchResults(
@@ -373,7 +362,10 @@ class ServicePages:
 def _read_instance_search(request: PageRequest) -> InstanceSearch:
     health = request.get_choice("health", INSTANCE_HEALTH_CHOICES)
     query = {"q": request.get_text("q"), "selector": request.get_text("selector"), "health": health}
-    return InstanceSearch(query["q"], health, parse_selector(query["selector"]), query)
+    try:
+        return InstanceSearch(query["q"], health, parse_selector(query["selector"]), query)
+    except Problem as problem:
+        return InstanceSearch(query["q"], health, query=query, problem=problem)
 
 
 def parse_service_path(request: PageRequest) -> ServiceKey:

@@ -1,4 +1,4 @@
-"""Forms for editing the settings of a service and its instance clusters."""
+"""Forms for creating a service, and for editing its settings and those of its instance clusters."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from rollbook.balance.strategies import DEFAULT_STRATEGY, STRATEGIES
-from rollbook.errors import bad_value
+from rollbook.errors import Problem, bad_value
 from rollbook.model.balancing_settings import Balancing
-from rollbook.model.identifiers import check_cluster, make_service_key
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_cluster, make_service_key
 from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.records import (
     CHECK_TYPES,
@@ -23,7 +23,7 @@ from rollbook.model.records import (
 from rollbook.model.traffic_split import Subset, check_split
 from rollbook.phrases import Phrase
 from rollbook_common.api.split_callers import BALANCING_SCOPE
-from rollbook_registry.console.framework.action_form import Action, compute_version
+from rollbook_registry.console.framework.action_form import Action, compute_version, make_exists_error
 from rollbook_registry.console.framework.allowed_actions import Abilities
 from rollbook_registry.console.framework.api_calls import make_service_call
 from rollbook_registry.console.framework.forms import (
@@ -33,7 +33,7 @@ from rollbook_registry.console.framework.forms import (
     format_number_field,
     format_pairs,
 )
-from rollbook_registry.console.framework.rendering import make_service_url
+from rollbook_registry.console.framework.rendering import SWITCHER, make_service_url
 from rollbook_registry.console.text.translation import gettext
 
 if TYPE_CHECKING:
@@ -125,14 +125,16 @@ def _make_proxy_fields(proxy: ProxySettings) -> tuple[FormField, ...]:
     )
 
 
-def _make_metadata_field(metadata: dict[str, str]) -> FormField:
+def make_metadata_field(metadata: dict[str, str]) -> FormField:
     return FormField(
         name="metadata",
         label=gettext("Metadata"),
         kind="lines",
         value=format_pairs(metadata),
         placeholder="team=payments",
-        help=gettext("One KEY=VALUE pair per line."),
+        help=gettext(
+            "One KEY=VALUE pair per line. A key or value in double quotes is read as a JSON string."
+        ),
     )
 
 
@@ -143,6 +145,10 @@ def read_check(values: FormValues, before: Check | None = None) -> dict[str, Any
     """
     kind = values.get_text("check.type")
     if not kind:
+        # Switching to Default removes a check with its options, but newly typed options need a type.
+        if any(values.get_text(n) and n not in values.unedited for n in ("check.path", "check.interval")):
+            detail = Phrase("choose a type of health check, or clear its path and interval")
+            raise Problem("bad_value", detail, field="check.type")
         return None
     kept = msgspec.to_builtins(before) if before is not None else {}
     changed = {
@@ -158,18 +164,69 @@ def read_service(request: PageRequest) -> ServiceKey:
     return make_service_key(path["service"], namespace=path["namespace"], group=path["group"])
 
 
+def make_service_fields(request: PageRequest, placeholder: str) -> tuple[FormField, ...]:
+    """Return the fields that name a service, filled in from the request's query."""
+    service, namespace, group = map(request.get_text, ("service", "namespace", "group"))
+    switcher = SWITCHER.get()
+    return (
+        FormField(
+            name="service", label=gettext("Service"), value=service, required=True, placeholder=placeholder
+        ),
+        FormField(
+            name="namespace",
+            label=gettext("Namespace"),
+            value=namespace or request.namespace or DEFAULT_NAMESPACE,
+            choices=tuple(switcher.choices) if switcher is not None else (),
+        ),
+        FormField(name="group", label=gettext("Group"), value=group or DEFAULT_GROUP),
+    )
+
+
+def read_service_fields(values: FormValues) -> ServiceKey:
+    return make_service_key(
+        values.get_text("service"),
+        namespace=values.get_text("namespace") or DEFAULT_NAMESPACE,
+        group=values.get_text("group") or DEFAULT_GROUP,
+    )
+
+
 class SettingsActions:
     def __init__(self, registry: Registry, access: ServiceAccess) -> None:
         self._can = Abilities(access, registry.catalog)
+        self._services = registry.catalog.services
         self._records = registry.catalog.durable_records
 
     def make_pages(self, actions: ActionPages) -> list[Page]:
         return [
+            *actions.make_pages("/console/new-service", self.open_new),
             *actions.make_pages(SETTINGS_PATH, self.open_settings),
             *actions.make_pages(f"{SETTINGS_PATH}/delete", self.open_deletion),
             *actions.make_pages(f"{SETTINGS_PATH}/split", self.open_split),
             *actions.make_pages(f"{SETTINGS_PATH}/clusters/{{cluster}}", self.open_cluster),
         ]
+
+    async def open_new(self, request: PageRequest) -> Action:
+        def check_new(values: FormValues) -> None:
+            service = read_service_fields(values)
+            if request.can_read(service) and self._services.get(service) is not None:
+                raise make_exists_error("service", service.name)
+
+        return Action(
+            title=gettext("New service"),
+            effect=gettext(
+                "A service is created automatically when its first instance registers. Create one here to "
+                "configure its settings in advance."
+            ),
+            button=gettext("Create service"),
+            fields=make_service_fields(request, "orders"),
+            make_call=lambda values: make_service_call(
+                "set_settings", read_service_fields(values), {}
+            ).if_unchanged(None),
+            check_permission=self._can.check_register,
+            check_new=check_new,
+            result=gettext("Service created with the default settings."),
+            back=lambda values: f"{make_service_url(read_service_fields(values))}/settings",
+        )
 
     async def open_settings(self, request: PageRequest) -> Action:
         service = read_service(request)
@@ -213,7 +270,7 @@ class SettingsActions:
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
             result=gettext("Settings saved for %(service)s.", service=service.name),
             back=make_service_url(service),
-            version=compute_version(settings),
+            version=compute_version(stored),
             deletion=f"{make_service_url(service)}/settings/delete"
             if service in self._records.service_settings
             else "",
@@ -229,8 +286,7 @@ class SettingsActions:
         def make_call(values: FormValues) -> ApiCall:
             changed = msgspec.to_builtins(replace_split(settings, _read_split(values)))
             changed.pop("made_by", None)
-            if not changed and stored is not None:
-                return make_service_call("delete_settings", service).if_unchanged(stored)
+            # Write even empty settings, because they are what keeps a service that has no instances.
             return make_service_call("set_settings", service, changed).if_unchanged(stored)
 
         return Action(
@@ -253,7 +309,7 @@ class SettingsActions:
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
             result=gettext("Traffic split saved for %(service)s.", service=service.name),
             back=make_service_url(service),
-            version=compute_version(settings),
+            version=compute_version(stored),
         )
 
     async def open_cluster(self, request: PageRequest) -> Action:
@@ -267,7 +323,9 @@ class SettingsActions:
             kept.pop("made_by", None)
             changed = {"check": read_check(values, cluster.check), "metadata": values.get_pairs("metadata")}
             clusters = {**kept.get("clusters", {}), name: drop_empty(changed)}
-            body = {**kept, "clusters": drop_empty(clusters)}
+            if not clusters[name]:
+                del clusters[name]
+            body = {**kept, "clusters": clusters}
             return make_service_call("set_settings", service, body).if_unchanged(stored)
 
         return Action(
@@ -279,12 +337,12 @@ class SettingsActions:
                 "define their own. Leave the fields empty to use the service's settings."
             ),
             button=gettext("Save settings"),
-            fields=(*make_check_fields(cluster.check), _make_metadata_field(cluster.metadata)),
+            fields=(*make_check_fields(cluster.check), make_metadata_field(cluster.metadata)),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
             result=gettext("Settings saved for instance cluster %(name)s.", name=name),
             back=make_service_url(service),
-            version=compute_version(settings),
+            version=compute_version(stored),
         )
 
     def _make_fields(self, settings: ServiceSettings) -> tuple[FormField, ...]:
@@ -330,20 +388,28 @@ class SettingsActions:
             ),
             *_make_proxy_fields(settings.proxy or ProxySettings()),
             *make_check_fields(settings.check),
-            _make_metadata_field(settings.metadata),
+            make_metadata_field(settings.metadata),
         )
 
     async def open_deletion(self, request: PageRequest) -> Action:
         service = read_service(request)
         stored = self._records.service_settings.get(service)
+        effect = gettext(
+            "The settings of this service and its instance clusters will be deleted, and clients will revert "
+            "to their own settings or the defaults. Instances are not affected. "
+        )
+        if stored is not None and stored.balancing is not None and stored.balancing.split:
+            kept = replace_split(ServiceSettings(), stored.balancing.split)
+            call = make_service_call("set_settings", service, msgspec.to_builtins(kept))
+            effect += gettext("The traffic split will be kept.")
+        else:
+            call = make_service_call("delete_settings", service)
+            effect += gettext("If the service has no instances, it will be removed.")
         return Action(
             title=gettext("Delete settings for %(service)s", service=service.name),
-            effect=gettext(
-                "Clients of this service will revert to their own settings or the defaults. Instances "
-                "are not affected. If the service has no instances, it will be removed."
-            ),
+            effect=effect,
             button=gettext("Delete settings"),
-            make_call=lambda _: make_service_call("delete_settings", service).if_unchanged(stored),
+            make_call=lambda _: call.if_unchanged(stored),
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
             result=gettext("Settings deleted for %(service)s.", service=service.name),
             back=make_service_url(service),

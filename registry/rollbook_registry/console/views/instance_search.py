@@ -8,6 +8,7 @@ from rollbook.selector import MATCH_ALL, Selector
 from rollbook_registry.console.views.search import find_match
 
 if TYPE_CHECKING:
+    from rollbook.errors import Problem
     from rollbook.model import Instance
     from rollbook_registry.naming.catalog import Catalog
 
@@ -21,6 +22,8 @@ class InstanceSearch(NamedTuple):
     health: str = ""
     selector: Selector = MATCH_ALL
     query: dict[str, str] = {}  # noqa: RUF012  # never mutated
+    problem: Problem | None = None
+    """The error in the selector, which is then ignored."""
 
     def matches_instance(self, catalog: Catalog, instance: Instance) -> bool:
         has_health = {

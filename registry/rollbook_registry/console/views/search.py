@@ -37,7 +37,7 @@ class FoundInstance(NamedTuple):
 
 
 class Findings:
-    """Accumulates search results. Down services come first, then names that start with the query."""
+    """Accumulates search results. The order is exact matches, down services, and then matching prefixes."""
 
     def __init__(self, text: str) -> None:
         self.text = text.strip()
@@ -56,6 +56,9 @@ class Findings:
         if not wanted:
             return
         services = []
+        exact: list[FoundInstance] = []
+        partial: list[FoundInstance] = []
+        total = 0
         for service in list_with_down(catalog, down):
             if not can_read(service.key):
                 yield
@@ -63,17 +66,21 @@ class Findings:
             if wanted in service.key.name.lower():
                 services.append(service)
             for instance in list(service.instances.values()):
-                where = find_match(catalog, instance, wanted)
-                if where and len(self.instances) < MAX_FOUND:
-                    self.instances.append(FoundInstance(service.key, instance, where))
-                elif where:
-                    self.more_instances += 1
+                if where := find_match(catalog, instance, wanted):
+                    total += 1
+                    found = exact if is_exact_match(catalog, instance, wanted) else partial
+                    if len(found) < MAX_FOUND:
+                        found.append(FoundInstance(service.key, instance, where))
                 yield
             yield
-        services = yield from sort_in_steps(
-            services,
-            lambda s: (s.key not in down, not s.key.name.lower().startswith(wanted), s.key.name, s.key),
-        )
+        self.instances = [*exact, *partial][:MAX_FOUND]
+        self.more_instances = total - len(self.instances)
+
+        def rank(key: ServiceKey) -> tuple[object, ...]:
+            name = key.name.lower()
+            return name != wanted, key not in down, not name.startswith(wanted), key.name, key
+
+        services = yield from sort_in_steps(services, lambda service: rank(service.key))
         self.services = [make_service_row(s, catalog.durable_records, down) for s in services[:MAX_FOUND]]
         self.more_services = len(services) - len(self.services)
 
@@ -84,6 +91,20 @@ def _is_ip_address(text: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def is_exact_match(catalog: Catalog, instance: Instance, wanted: str) -> bool:
+    """Return whether the lowercase query is the whole value of one of the instance's properties."""
+    values = [
+        instance.ip,
+        instance.url_host,
+        instance.owner,
+        instance.instance_id,
+        *instance.metadata.values(),
+    ]
+    if entry := find_operator_entry(catalog, instance):
+        values.append(entry.node)
+    return wanted in map(str.lower, values)
 
 
 def find_match(catalog: Catalog, instance: Instance, wanted: str) -> str:

@@ -13,6 +13,7 @@ from rollbook_registry.console.views.incidents import Incident, group_incidents
 from rollbook_registry.console.views.instance import format_reasons
 from rollbook_registry.console.views.instance_search import InstanceSearch
 from rollbook_registry.console.views.publishers import describe_publisher
+from rollbook_registry.console.views.search import is_exact_match
 from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.console.views.subscribers import combine_reports
 from rollbook_registry.console.views.traffic_shares import compute_request_shares
@@ -146,6 +147,8 @@ def build_service_view(
     shares = compute_request_shares(instances, settings, zone)
     found = [i for i in instances if wanted.matches_instance(catalog, i)]
     found.sort(key=lambda i: (i.healthy, i.ip, i.port, i.key))
+    if wanted.text:
+        found.sort(key=lambda i: not is_exact_match(catalog, i, wanted.text.lower()))
     pages = paginate(len(found), page=page, size=INSTANCES_PER_PAGE)
     registered_at = _find_registration_times(events)
     rows = [

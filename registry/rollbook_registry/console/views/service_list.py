@@ -148,8 +148,10 @@ def find_services(
             found.append(service)
         yield
     found = yield from sort_in_steps(found, _SORT_KEYS[query.sort])
-    # Whatever the order, an outage must not be buried on a later page.
-    return sorted(found, key=lambda s: s.key not in down) if down else found
+    # Whatever the order, neither an exact match nor an outage may be buried on a later page.
+    if query.text or down:
+        found.sort(key=lambda s: (s.key.name.lower() != query.text.lower(), s.key not in down))
+    return found
 
 
 def list_services(

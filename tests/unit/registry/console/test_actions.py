@@ -198,7 +198,8 @@ async def test_displayed_curl_command_has_the_same_effect_as_the_form(registry, 
 
 
 async def test_service_and_cluster_settings_can_be_set_for_a_new_service(registry, ann):
-    await ann.open("/console/new-service?service=orders")
+    await ann.open("/console/new-service")
+    await ann.submit(service="orders")
     assert "Settings for orders" in ann.text
     await ann.submit(check__type="tcp", metadata="team=shop")
     await ann.open(f"{SERVICE}/settings/clusters/zone-a")

@@ -238,7 +238,7 @@ async def test_users_change_their_own_password(registry, person):
     await person.open("/console/users/ann/password")
     assert "another one" not in await person.submit(password="another one", step="preview")
     assert """-d '{"password":"'"$PASSWORD"'","end_sessions":true}'""" in html.unescape(person.text)
-    await person.submit(password="another one", step=None)
+    await person.submit(password="another one", confirmation="another one", step=None)
     assert "Password changed for ann. Log in with your new password." in person.text
     await person.log_in("ann", "another one")
     assert ">ann</a>" in person.text

@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem, missing_value
-from rollbook.phrases import Phrase
+from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.api.responses import UserList, UserShown
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.declarations import schemas
@@ -23,6 +23,7 @@ from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.role_records import MAX_ROLES
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
+from rollbook_registry.storage.core.preconditions import Precondition
 
 if TYPE_CHECKING:
     from rollbook_registry.api.declarations.api_request import ApiRequest
@@ -97,7 +98,13 @@ class UsersApi:
                     example=UserBody(password="a-long-password", administrator=False),  # noqa: S106
                 ),
                 responses=(ResponseSpec(200, "The user was saved.", type=UserShown),),
-                extra_error_codes=("conflict", "not_found", "limit_reached", "store_unavailable"),
+                extra_error_codes=(
+                    "conflict",
+                    "not_found",
+                    "precondition_failed",
+                    "limit_reached",
+                    "store_unavailable",
+                ),
                 requires_write_access=True,
             ),
             Route(
@@ -132,6 +139,9 @@ class UsersApi:
 
         Requires an administrator, except that users can change their own password. Changing a password
         revokes the user's existing logins, but setting the same password again does not.
+
+        With `If-Match: *`, a user is never created. With `If-None-Match: *`, an existing user is never
+        changed.
         """
         username, identity = values[USERNAME], await self._authenticate(request)
         permissions.check_can_set_password(identity, username)
@@ -141,7 +151,12 @@ class UsersApi:
         for field in ("add_roles", "remove_roles"):
             if names := getattr(body, field):
                 await self._roles.check_roles_exist(names, field, by=identity)
-        if self._users.has_user(username):
+        # This replica may be behind, but the store rejects the creation of an existing user and the update of
+        # a missing one. The precondition therefore only has to rule out the wrong branch.
+        exists = self._users.has_user(username)
+        current = UserShown(username=username, administrator=self._users.is_administrator(username))
+        Precondition.from_headers(request.headers).check(current if exists else None, gettext_noop("user"))
+        if exists:
             await self._users.update_user(
                 username,
                 by=identity,
