@@ -284,7 +284,8 @@ class InstanceActions:
         else:
             effect = gettext(
                 "Clients of %(service)s will see the instance's registered values again. If the "
-                "override took the instance offline, it will come back online unless it registered as disabled.",
+                "override took the instance offline, it will come back online unless it registered as "
+                "disabled.",
                 service=service.name,
             )
         return Action(

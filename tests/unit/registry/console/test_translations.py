@@ -230,7 +230,7 @@ async def test_common_form_errors_are_in_chinese(start):
         await browser.open(settings)
         assert find_alert(await browser.submit(protect_threshold="x")) == "必须是：数字"
         assert find_alert(await browser.submit(protect_threshold="2")) == "必须是：介于 0 和 1 之间的数字"
-        assert "此记录在你打开表单后已被修改" in find_alert(
+        assert "此记录在你打开表单后已被删除" in find_alert(
             await browser.submit(protect_threshold="1", version="old")
         )
 
