@@ -125,7 +125,7 @@ async def test_all_configurations_on_a_page_can_be_selected_and_deleted(registry
     for name in ("a.txt", "b.txt"):
         await registry.request("PUT", f"/configs/{name}", data=b"a: 1")
     await page.goto(registry.url + "/console/configs")
-    await page.get_by_label("Select all on this page").check()
+    await page.get_by_role("button", name="Select all").click()
     await page.get_by_role("button", name="Delete").click()
     await page.get_by_role("button", name="Delete configurations").click()
     await page.get_by_text("Deleted 2 configurations.").wait_for()

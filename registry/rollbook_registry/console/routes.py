@@ -95,16 +95,17 @@ class Console:
         api = ApiCaller(context.api_routes)
         actions = ActionPages(renderer, sessions, api)
         config_import = ConfigImport(context.configs, renderer, sessions, api)
+        config_pages = ConfigPages(context, renderer, api)
         login_pages = LoginPages(renderer, sessions, api, audience=context.settings.audience)
         self._pages = [
             *ServicePages(context, renderer).pages(),
             *ClientPages(context, renderer).make_pages(),
-            *ConfigPages(context, renderer, api).make_pages(),
+            *config_pages.make_pages(),
             *ConfigEditor(context.configs, renderer, sessions, api).make_pages(),
             *ProposalPages(context.configs, renderer, sessions, api).make_pages(),
             *ConfigReplacement(context.configs, renderer, sessions, api).make_pages(),
             *config_import.make_pages(),
-            *ConfigSelection(context.configs, config_import).make_pages(actions),
+            *ConfigSelection(context.configs, config_pages, config_import).make_pages(actions),
             *ConfigActions(context.configs).make_pages(actions),
             *TimelinePages(context, renderer, sessions, api).make_pages(),
             *LiveUpdates(context).pages(),

@@ -18,24 +18,28 @@ from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.timeline import parse_time
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
+from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 from rollbook_registry.console.configs.bulk_changes import (
     MAX_CHANGES,
     MAX_PREVIEW_CHARACTERS,
+    UNDO_PATH,
     Outcome,
     PlannedChange,
     apply_selected,
     explain_refusal,
+    list_excluded,
+    parse_version,
 )
 from rollbook_registry.console.configs.pages import compare_versions, parse_config_name
 from rollbook_registry.console.framework.api_calls import make_config_call
-from rollbook_registry.console.framework.forms import read_form
+from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
 from rollbook_registry.incidents.timeline import TimelineFilter
-from rollbook_registry.incidents.undo import find_restored_version, group_versions
+from rollbook_registry.incidents.undo import find_restored_version, group_versions, is_undone
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,6 +47,7 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_common.api.failures import Failure
     from rollbook_common.api.timeline import TimelineEntry
+    from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
     from rollbook_registry.console.framework.context import ConsoleContext
@@ -51,7 +56,6 @@ if TYPE_CHECKING:
     from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
 
 TIMELINE_PATH: Final = "/console/timeline"
-UNDO_PATH: Final = "/console/undo-configs"
 ROWS_PER_PAGE: Final = 50
 _ZONE_NAME: Final = re.compile(r"[A-Z][\w+-]*(/[A-Z][\w+-]*){0,2}")
 
@@ -71,6 +75,9 @@ class UndoView(NamedTuple):
     unlisted: int
     outcomes: Sequence[Outcome]
     form_token: str
+    excluded: set[str]
+    note: str
+    problem: Problem | None
     max_note_length: int = MAX_NOTE_LENGTH
 
 
@@ -127,34 +134,58 @@ class TimelinePages:
     async def handle_undo(self, request: PageRequest) -> web.Response:
         """Undo the selected changes if the form was submitted, and then show the undo preview."""
         self._center.check_enabled()
-        values = await read_form(request.http) if request.http.method == "POST" else None
-        if values is not None:
+        is_submitted = request.http.method == "POST"
+        values = await read_form(request.http) if is_submitted else FormValues({})
+        if is_submitted:
             self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
-        key, number = parse_config_name(request.get_text("config")), request.get_text("version")[:15]
+        key, version = (
+            parse_config_name(request.get_text("config")),
+            parse_version(request.get_text("version")),
+        )
+        since = parse_time("since", request.get_text("since"), UTC) if request.get_text("since") else 0.0
+        until = parse_time("until", request.get_text("until"), UTC) if request.get_text("until") else math.inf
         await self._center.authorize(request.viewer, key, READ)
         async with self._queue.take_turn():
-            version = int(number) if number.isdecimal() else 0
-            burst = await self._reader.find_burst(request.viewer, key, version, request.get_text("within"))
+            burst = await self._reader.find_burst(request.viewer, key, version, since=since, until=until)
             if not burst:
                 raise Problem("not_found", Phrase("these changes are no longer in the history"))
             versions = group_versions(burst)
             outcomes: list[Outcome] = []
-            if values is not None:
-                note = check_note(values.get_text("note"))
-
-                async def make_call(config: ConfigKey, record: ConfigRecord) -> ApiCall:
-                    return self._make_call(config, record, versions.get(config, []), note)
-
-                outcomes = await apply_selected(self._center, self._api, request, values, make_call)
+            problem = None
+            if is_submitted:
+                try:
+                    outcomes = await self._undo_selected(request, values, versions)
+                except Problem as error:
+                    problem = error
             done = {outcome.key for outcome in outcomes}
             remaining = {config: numbers for config, numbers in versions.items() if config not in done}
+            excluded = list_excluded(values, outcomes)
+            if outcomes:
+                # Make room for the configurations that did not fit in the previous preview.
+                remaining = dict(sorted(remaining.items(), key=lambda item: str(item[0]) in excluded))
             changes = await self._preview(request, remaining)
-            token = self._sessions.make_form_token(request.http)
-            view = UndoView(burst, changes, len(remaining) - len(changes), outcomes, token)
-            diff = [line for change in changes for line in change.lines]
-            return await self._renderer.render_large_page(
-                "config_undo.html", view, diff=diff, viewer=request.viewer, path=TIMELINE_PATH
+            token, note = self._sessions.make_form_token(request.http), values.get_raw("note")
+            view = UndoView(
+                burst, changes, len(remaining) - len(changes), outcomes, token, excluded, note, problem
             )
+            diff = [line for change in changes for line in change.lines]
+            status = problem.status if problem is not None else web.HTTPOk.status_code
+            return await self._renderer.render_large_page(
+                "config_undo.html", view, diff=diff, viewer=request.viewer, path=TIMELINE_PATH, status=status
+            )
+
+    async def _undo_selected(
+        self, request: PageRequest, values: FormValues, versions: dict[ConfigKey, list[int]]
+    ) -> list[Outcome]:
+        note = check_note(values.get_text("note"))
+
+        async def make_call(key: ConfigKey, record: ConfigRecord) -> ApiCall:
+            return self._make_call(key, record, versions.get(key, []), note)
+
+        async def is_applied(key: ConfigKey, _: int) -> bool:
+            return is_undone(self._center.catalog, key, versions.get(key, []))
+
+        return await apply_selected(self._center, self._api, request, values, make_call, is_applied)
 
     def _make_call(self, key: ConfigKey, record: ConfigRecord, versions: list[int], note: str) -> ApiCall:
         if restored := find_restored_version(self._center.catalog, key, versions):
@@ -197,10 +228,18 @@ class TimelinePages:
                     if old
                     else Phrase("will be deleted")
                 )
-                changes.append(
-                    change._replace(lines=lines, effect=effect, deletes=current is not None and not old)
-                )
+                change = change._replace(lines=lines, effect=effect, deletes=current is not None and not old)
+                changes.append(change._replace(notices=_describe_restored_details(current, old)))
         return refused[:MAX_CHANGES] + changes
+
+
+def _describe_restored_details(current: StoredConfig | None, old: StoredConfig | None) -> list[Phrase]:
+    """Name the metadata that an undo changes, because the diff shows only the content."""
+    if current is None or old is None:
+        return []
+    fields = ConfigDetails.__struct_fields__
+    names = [name for name in fields if getattr(current.record, name) != getattr(old.record, name)]
+    return [Phrase("these fields will also be restored: %(names)s", names=", ".join(names))] if names else []
 
 
 def _find_time_zone(name: str, offset_minutes: str) -> tzinfo:

@@ -35,6 +35,7 @@ from rollbook_registry.incidents.timeline_entries import (
     describe_event,
     describe_workload_event,
 )
+from rollbook_registry.incidents.undo import find_numbered_record
 from rollbook_registry.incidents.usage import merge_periods
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE
@@ -228,16 +229,19 @@ class TimelineReader:
         return horizons
 
     async def find_burst(
-        self, viewer: ClientIdentity, key: ConfigKey, version: int, namespace: str
+        self, viewer: ClientIdentity, key: ConfigKey, version: int, *, since: float, until: float
     ) -> list[TimelineEntry]:
-        """Return the changes in the burst that includes one version, even if a page shows only a part."""
-        catalog = self._configs.catalog
-        versions = [catalog.find_record(VersionKey(key)), *catalog.history(VersionKey(key))]
-        record = next((each for each in versions if each is not None and each.version == version), None)
+        """Return the changes in the burst that includes one version, in all namespaces.
+
+        The result is limited to the period from ``since`` to ``until``, but not to what one page shows.
+        """
+        record = find_numbered_record(self._configs.catalog, key, version)
         if record is None:
             return []
         member = describe_change(self._configs, VersionKey(key), record, viewer)
-        wanted = TimelineFilter(namespace, author=member.author, until=member.at + SUSPECT_SECONDS)
+        wanted = TimelineFilter(
+            author=member.author, since=since, until=min(until, member.at + SUSPECT_SECONDS)
+        )
         await self._add_changes(newest := _Newest(wanted, MAX_BURST_ENTRIES), viewer, wanted, None)
         rows, _ = group_bursts(newest.list_entries()[0], MAX_BURST_ENTRIES)
         return next((row.entries for row in rows if member in row.entries), [])

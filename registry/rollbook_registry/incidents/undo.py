@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_common.api.timeline import TimelineEntry
     from rollbook_registry.configs.core.catalog import ConfigCatalog
+    from rollbook_registry.configs.core.records import ConfigRecord
 
 
 def group_versions(burst: list[TimelineEntry]) -> dict[ConfigKey, list[int]]:
@@ -22,16 +23,35 @@ def group_versions(burst: list[TimelineEntry]) -> dict[ConfigKey, list[int]]:
     return versions
 
 
+def find_numbered_record(catalog: ConfigCatalog, key: ConfigKey, version: int) -> ConfigRecord | None:
+    """Return a version's record, whether it is the current version or in the history."""
+    records = [catalog.find_record(VersionKey(key)), *catalog.history(VersionKey(key))]
+    return next((record for record in records if record is not None and record.version == version), None)
+
+
+def is_undone(catalog: ConfigCatalog, key: ConfigKey, versions: list[int]) -> bool:
+    """Return whether the only change since a burst has restored the state that preceded it."""
+    current = catalog.find_record(VersionKey(key))
+    if current is None or not versions or current.version != versions[-1] + 1:
+        return False
+    if not current.is_deleted:
+        return versions[0] > 1 and current.restored_version == versions[0] - 1
+    before = find_numbered_record(catalog, key, versions[0] - 1)
+    return versions[0] == 1 or (before is not None and before.is_deleted)
+
+
 def find_restored_version(catalog: ConfigCatalog, key: ConfigKey, versions: list[int]) -> int:
     """Return the version that preceded a burst, or 0 if the configuration did not exist then.
 
     Raises:
         Problem: 409 if undoing the burst would also undo another change, or if that version is gone.
     """
+    if is_undone(catalog, key, versions):
+        raise Problem("conflict", Phrase("it has already been undone"))
     current = catalog.find_record(VersionKey(key))
     if current is None or not versions or versions != list(range(versions[0], current.version + 1)):
         raise Problem("conflict", Phrase("it has changed again since"))
-    before = next((old for old in catalog.history(VersionKey(key)) if old.version == versions[0] - 1), None)
+    before = find_numbered_record(catalog, key, versions[0] - 1)
     if before is None and versions[0] > 1:
         raise Problem("conflict", Phrase("the previous version is no longer in the history"))
     if before is not None and not before.is_deleted:

@@ -1,18 +1,20 @@
-"""Bulk actions that delete or copy the configurations selected in the list.
+"""Bulk actions that delete, export, or copy the configurations selected in the list.
 
 A copy packs the selection into an archive and passes it to the import page, which previews and publishes it.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
+from urllib.parse import urlencode
 
-from rollbook.errors import bad_value
+from rollbook.errors import Problem, bad_value
 from rollbook.model.identifiers import check_namespace
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.write_validation import MAX_WRITES
-from rollbook_registry.console.configs.pages import find_selected
+from rollbook_registry.console.configs.pages import CONFIGS_PATH, find_selected
 from rollbook_registry.console.framework.action_form import Action, compute_version
 from rollbook_registry.console.framework.api_calls import ApiCall
 from rollbook_registry.console.framework.page_types import Page
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.console.configs.imports import ConfigImport
+    from rollbook_registry.console.configs.pages import ConfigPages
     from rollbook_registry.console.framework.action_form import ActionPages
     from rollbook_registry.console.framework.page_types import PageRequest
 
@@ -33,15 +36,38 @@ MAX_NAMES: Final = 10
 
 
 class ConfigSelection:
-    def __init__(self, center: ConfigCenter, config_import: ConfigImport) -> None:
+    def __init__(self, center: ConfigCenter, config_pages: ConfigPages, config_import: ConfigImport) -> None:
         self._center = center
+        self._pages = config_pages
         self._import = config_import
 
     def make_pages(self, actions: ActionPages) -> list[Page]:
-        return [
+        pages = [
             *actions.make_pages("/console/delete-configs", self.open_deletion),
             Page("GET", "/console/copy-configs", self.show_copy),
+            Page("GET", "/console/export-configs", self.export_selected),
         ]
+        return [self._return_to_list_on_error(page) for page in pages]
+
+    def _return_to_list_on_error(self, page: Page) -> Page:
+        """Respond to a bad selection with the list, whose filters and selection are in the URL."""
+
+        async def handle(request: PageRequest) -> web.StreamResponse:
+            try:
+                return await page.handler(request)
+            except Problem as problem:
+                if problem.code not in {"bad_value", "not_found", "too_large"}:
+                    raise
+                response = await self._pages.show_configs(request, problem)
+                response.set_status(problem.status)
+                return response
+
+        return replace(page, handler=handle)
+
+    async def export_selected(self, request: PageRequest) -> web.StreamResponse:
+        # Without a selection, the export would contain everything that matches the filters.
+        await find_selected(self._center, request)
+        return await self._pages.export_configs(request)
 
     async def open_deletion(self, request: PageRequest) -> Action:
         configs = await find_selected(self._center, request)
@@ -53,6 +79,11 @@ class ConfigSelection:
         more = gettext(" and %(count)s more", count=len(names) - MAX_NAMES) if len(names) > MAX_NAMES else ""
         items = [{**config.key.config._asdict(), "md5": config.record.md5} for config in configs]
         call = ApiCall("write_configs", {}, body={"configs": items})
+        # The deletion also removes the metadata and the gray releases, so a change to either is a conflict.
+        versions = [
+            {gray: record.version for gray, record in self._center.catalog.list_records(config.key.config)}
+            for config in configs
+        ]
 
         def check_permission(viewer: ClientIdentity) -> None:
             for config in configs:
@@ -75,8 +106,8 @@ class ConfigSelection:
             result=gettext(
                 "Deleted %(configurations)s.", configurations=format_quantity(len(names), "configuration")
             ),
-            back="/console/configs",
-            version=compute_version(items),
+            back=f"{CONFIGS_PATH}?{urlencode({'namespace': request.namespace})}",
+            version=compute_version([items, versions]),
             namespaces=[config.key.config.namespace for config in configs],
             is_destructive=True,
         )
@@ -85,7 +116,7 @@ class ConfigSelection:
         """Preview the result of copying the selected configurations to another namespace."""
         configs = await find_selected(self._center, request)
         reject_namespace_title(request.get_text("to"), "to")
-        namespace = check_namespace(request.get_text("to"), "to")
+        namespace = check_namespace(request.get_text("to"))
         if len({(key.group, key.data_id) for key in (config.key.config for config in configs)}) < len(
             configs
         ):

@@ -51,7 +51,7 @@ from rollbook_registry.console.text.translation import format_quantity, gettext
 from rollbook_registry.console.views.config_text import compare_texts
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive
     from rollbook_registry.configs.config_center import ConfigCenter
@@ -119,6 +119,11 @@ class ImportedConfig(NamedTuple):
     def name(self) -> str:
         return self.archived.name
 
+    @property
+    def version(self) -> str:
+        """The value of the checkbox, so that a configuration that changes after the preview is deselected."""
+        return str(self.present.record.version if self.present is not None else 0)
+
     def measure_write(self) -> int:
         return self.size + len(msgspec.json.encode(self.archived.details))
 
@@ -141,7 +146,7 @@ class ImportPreview(NamedTuple):
         digest: A digest of the changes.
         embedded_file: The zip file in Base64. It is empty if the file is so large that the user has to choose
             it again.
-        submitted: The submitted field names, if the preview is shown again and must keep its selection.
+        submitted: The submitted fields, if the preview is shown again and must keep its selection.
     """
 
     configs: list[ImportedConfig]
@@ -152,7 +157,7 @@ class ImportPreview(NamedTuple):
     notes: list[str | Phrase]
     digest: str
     embedded_file: str
-    submitted: Sequence[str] = ()
+    submitted: Mapping[str, str] = {}
 
     def __repr__(self) -> str:
         return "ImportPreview()"  # the content may contain secrets
@@ -164,6 +169,7 @@ class ImportView(NamedTuple):
     Attributes:
         published: The configurations that were published before a later batch failed.
         copies: Whether this is a copy from another namespace rather than an uploaded file.
+        kept_file: The uploaded file in Base64, if the form is shown again to correct the namespace.
     """
 
     namespace: str
@@ -174,6 +180,7 @@ class ImportView(NamedTuple):
     published_count: int
     copies: bool
     problem: Problem | None
+    kept_file: str
 
 
 class ConfigImport:
@@ -201,13 +208,14 @@ class ConfigImport:
             files, texts = await read_upload(request.http, ("file", _EMBEDDED_FIELD))
             self._sessions.check_form_token(request.http, texts.get(FORM_TOKEN_FIELD, ""))
             namespace = texts.get("namespace", "").strip() or DEFAULT_NAMESPACE
-            reject_namespace_title(namespace, "namespace")
-            check_namespace(namespace)
             data = files.get("file") or _decode_embedded(files.get(_EMBEDDED_FIELD, b""))
             try:
+                reject_namespace_title(namespace, "namespace")
+                check_namespace(namespace)
                 return await self._import_file(request, namespace, data, texts)
             except Problem as problem:
-                return await self._render(request, namespace, problem=problem)
+                kept_file = _encode_embedded(data) if problem.field == "namespace" else ""
+                return await self._render(request, namespace, problem=problem, kept_file=kept_file)
 
     async def show_copy(
         self, request: PageRequest, namespace: str, configs: Sequence[StoredConfig]
@@ -238,6 +246,7 @@ class ConfigImport:
         archive = await open_archive(data, group=DEFAULT_GROUP)
         if not archive.configs and not archive.losses:
             raise Problem("bad_value", Phrase("the zip file contains no configurations"), field="file")
+        await self._center.confirm_current()
         configs = await self._compare_all(request, namespace, archive)
         published: list[ConfigKey] = []
         problem = None
@@ -262,12 +271,18 @@ class ConfigImport:
                         bool(config.refusal) for config in configs
                     )
                     return self._report_success(request, namespace, len(published), skipped)
+                await self._center.confirm_current()
                 configs = await self._compare_all(request, namespace, archive)
+            # The same form may have been submitted to another replica, even at the same time.
+            if not published and _is_already_published(archive, configs, texts):
+                address = make_query_url(CONFIGS_PATH, {"namespace": namespace})
+                notice = gettext("The selected configurations have already been published.")
+                return self._sessions.redirect_with_notice(request.http, address, notice)
         preview = await asyncio.to_thread(_make_preview, archive, configs, notes, data)
         reveal = "reveal" in texts or reveals_secrets(request)
         size = sum(c.size + (len(c.present.content) if c.present else 0) for c in preview.configs)
         compared = await run_by_size(size, _add_differences, archive, preview.configs, reveal=reveal)
-        preview = preview._replace(configs=compared, submitted=list(texts) if "reveal" in texts else ())
+        preview = preview._replace(configs=compared, submitted=texts if "reviewed" in texts else {})
         return await self._render(
             request,
             namespace,
@@ -312,6 +327,9 @@ class ConfigImport:
             changed_details = tuple(config.archived.find_changed_details(present.record))
             if present.record.md5 == config.md5 and not changed_details:
                 return None
+            if present.record.encrypted_data_key and not config.archived.encrypted_data_key:
+                # New content without a data key removes the stored key, so the preview must say so.
+                changed_details += ("encrypted_data_key",) if present.record.md5 != config.md5 else ()
             config = config._replace(present=present, changed_details=changed_details)
             if present.record.source:
                 return config._replace(refusal=Phrase("managed by %(name)s", name=present.record.source))
@@ -346,6 +364,7 @@ class ConfigImport:
         published: Sequence[ConfigKey] = (),
         copies: bool = False,
         problem: Problem | None = None,
+        kept_file: str = "",
     ) -> web.Response:
         view = ImportView(
             namespace=namespace,
@@ -356,6 +375,7 @@ class ConfigImport:
             published_count=len(published),
             copies=copies,
             problem=problem,
+            kept_file=kept_file,
         )
         return await self._renderer.render_large_page(
             "config_import.html",
@@ -365,6 +385,10 @@ class ConfigImport:
             path=CONFIGS_PATH,
             status=problem.status if problem is not None else web.HTTPOk.status_code,
         )
+
+
+def _encode_embedded(data: bytes) -> str:
+    return base64.b64encode(data).decode() if len(data) <= MAX_EMBEDDED_BYTES else ""
 
 
 def _decode_embedded(text: bytes) -> bytes:
@@ -395,6 +419,16 @@ def _find_taken(configs: list[ImportedConfig], texts: dict[str, str]) -> list[Im
     return taken + unlisted if TAKE_UNLISTED in texts else taken
 
 
+def _is_already_published(
+    archive: ConfigArchive, configs: list[ImportedConfig], texts: dict[str, str]
+) -> bool:
+    """Return whether none of the selected configurations is among ``configs``, which still differ."""
+    if TAKE_UNLISTED in texts and any(not (config.refusal or config.is_outdated) for config in configs):
+        return False
+    selected = {config.name for config in archive.configs if f"{TAKE_PREFIX}{config.name}" in texts}
+    return bool(selected) and selected.isdisjoint(config.name for config in configs)
+
+
 def _make_preview(
     archive: ConfigArchive, configs: list[ImportedConfig], notes: Sequence[Phrase], data: bytes
 ) -> ImportPreview:
@@ -412,7 +446,7 @@ def _make_preview(
         skipped_count=len(archive.losses + archive.documents) + len(refused),
         notes=[*notes, *sorted(archive.notes)],
         digest=_compute_digest(configs),
-        embedded_file=base64.b64encode(data).decode() if len(data) <= MAX_EMBEDDED_BYTES else "",
+        embedded_file=_encode_embedded(data),
     )
 
 
@@ -472,7 +506,7 @@ def _compute_digest(configs: list[ImportedConfig]) -> str:
     """Return a digest of the pending changes to both content and metadata."""
     digest = hashlib.sha256()
     for config in configs:
-        before = config.present.record.md5 if config.present is not None else ""
+        before = [config.present.record.md5 if config.present is not None else "", config.version]
         digest.update(
             msgspec.json.encode([config.namespace, config.archived, config.md5, before, str(config.refusal)])
         )

@@ -31,6 +31,7 @@ from rollbook_registry.configs.core.search import ConfigFilter, make_name_patter
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.key_comparison import MAX_DIFFERENCES, KeyComparison, compare_keys
+from rollbook_registry.console.configs.selection import read_selected_names, shorten_name
 from rollbook_registry.console.configs.variants_and_authors import name_author
 from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.page_types import Page
@@ -115,6 +116,9 @@ class ConfigListing(NamedTuple):
     unwatched: set[ConfigKey]
     silent_replicas: list[int]
     proposals: dict[ConfigKey, ProposalInfo]
+    selected: list[str]
+    target: str
+    problem: Problem | None
 
 
 class ConfigView(NamedTuple):
@@ -210,6 +214,7 @@ class ConfigPages:
         self._renderer = renderer
         renderer.add_global("name_author", lambda record, viewer: name_author(self._center, record, viewer))
         renderer.add_global("present_record", center.present_record)
+        renderer.add_global("shorten_name", shorten_name)
         renderer.add_global("mark_values", mark_values)
         self._api = api
         self._diffs = RequestQueue("diffs")
@@ -288,7 +293,7 @@ class ConfigPages:
         headers = _make_download_headers(f"configs-{namespace}.zip", "application/zip")
         return Export(found, warnings, headers, has_origins=True)
 
-    async def show_configs(self, request: PageRequest) -> web.Response:
+    async def show_configs(self, request: PageRequest, problem: Problem | None = None) -> web.Response:
         query, found = await self._find_configs(request, with_gray=True)
         if not found and request.viewer.role in ANONYMOUS_ROLES:
             self._center.access.check_reads_any(request.viewer)  # leads to the login page
@@ -315,6 +320,9 @@ class ConfigPages:
             unwatched=set(keys).difference(usage.watched),
             silent_replicas=usage.silent_replicas,
             proposals={ConfigKey(one.namespace, one.group, one.data_id): one for one in proposals},
+            selected=request.http.query.getall("config", []),
+            target=request.get_text("to"),
+            problem=problem,
         )
         return self._render(request, "configs.html", view)
 
@@ -584,7 +592,7 @@ def _name_side(config: StoredConfig, with_key: bool) -> str:  # noqa: FBT001
 async def find_selected(center: ConfigCenter, request: PageRequest) -> list[StoredConfig]:
     """Return the configurations named by the ``config`` parameters (``NAMESPACE/GROUP/DATAID``)."""
     center.check_enabled()
-    keys = [parse_config_name(name) for name in dict.fromkeys(request.http.query.getall("config", []))]
+    keys = [parse_config_name(name) for name in await read_selected_names(center, request)]
     # Wait only once, so that all configurations come from the same state of the catalog.
     await center.confirm_current()
     found = []
@@ -592,10 +600,10 @@ async def find_selected(center: ConfigCenter, request: PageRequest) -> list[Stor
         center.access.check_access(request.viewer, key, READ)
         config = center.catalog.find_version(VersionKey(key))
         if config is None:
-            raise Problem("not_found", Phrase("configuration %(key)s not found", key=key))
+            raise Problem("not_found", Phrase("%(key)s has already been deleted or never existed", key=key))
         found.append(config)
     if not found:
-        raise bad_value("config", "", Phrase("at least one configuration selected from the list"))
+        raise Problem("bad_value", Phrase("select at least one configuration"), field="config")
     return found
 
 

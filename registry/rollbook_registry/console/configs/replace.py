@@ -2,27 +2,33 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiohttp import web
 
 from rollbook.errors import Problem, missing_value
+from rollbook.model.configs import compute_md5
 from rollbook.phrases import Phrase
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.text_replacement import Replacement
-from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
+from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.bulk_changes import (
     MAX_CHANGES,
     MAX_PREVIEW_CHARACTERS,
+    TAKE_PREFIX,
+    UNDO_PATH,
     Outcome,
     PlannedChange,
     apply_selected,
     explain_refusal,
+    list_excluded,
 )
 from rollbook_registry.console.configs.pages import CONFIGS_PATH
 from rollbook_registry.console.framework.action_form import compute_version
@@ -30,11 +36,12 @@ from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.recent_searches import get_search_text
+from rollbook_registry.console.framework.rendering import make_query_url
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, SEARCH_PATH
 from rollbook_registry.console.views.config_text import compare_texts
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.config_center import ConfigCenter
@@ -56,6 +63,7 @@ class ReplaceView(NamedTuple):
         unlisted: The number of further configurations that contain the string.
         gray: The gray releases that contain the string. They are not changed.
         digest: Identifies the strings that the preview is based on.
+        excluded: The names of the configurations that are not selected.
     """
 
     values: FormValues
@@ -66,6 +74,8 @@ class ReplaceView(NamedTuple):
     unlisted: int = 0
     gray: Sequence[VersionKey] = ()
     digest: str = ""
+    excluded: Collection[str] = ()
+    undo_url: str = ""
     max_note_length: int = MAX_NOTE_LENGTH
 
 
@@ -77,6 +87,7 @@ class ConfigReplacement:
         self._renderer = renderer
         self._sessions = sessions
         self._api = api
+        self._history = HistoryReader(center.catalog)
         self._queue = RequestQueue("replacements")
 
     def make_pages(self) -> list[Page]:
@@ -109,10 +120,14 @@ class ConfigReplacement:
                 # If a string was edited after the preview, the new preview is shown instead.
                 if values.get_text("step") == "publish" and values.get_text("reviewed") == digest:
                     make_call = partial(self._make_call, replacement, check_note(values.get_text("note")))
-                    outcomes = await apply_selected(self._center, self._api, request, values, make_call)
-                    view = view._replace(outcomes=outcomes)
+                    is_applied = partial(self._is_applied, replacement)
+                    outcomes = await apply_selected(
+                        self._center, self._api, request, values, make_call, is_applied
+                    )
+                    view = view._replace(outcomes=outcomes, undo_url=_make_undo_url(outcomes))
             except Problem as problem:
                 view = view._replace(problem=problem)
+            view = view._replace(excluded=list_excluded(values, view.outcomes))
             # After a publish, the preview shows the remaining configurations that contain the string.
             if replacement.old and replacement.old != replacement.new:
                 view = await self._add_preview(request, view._replace(digest=digest), replacement)
@@ -126,6 +141,13 @@ class ConfigReplacement:
         content = replacement.apply(config.content if config is not None else b"")
         return call._replace(text=content, if_match=f'"{record.md5}"')
 
+    async def _is_applied(self, replacement: Replacement, key: ConfigKey, version: int) -> bool:
+        previewed = await self._history.restore_version(HistoryKey(key, FORMAL, version))
+        current = self._center.catalog.find_record(VersionKey(key))
+        if previewed is None or current is None or current.version == version:
+            return False
+        return current.md5 == compute_md5(replacement.apply(previewed.content))
+
     async def _add_preview(
         self, request: PageRequest, view: ReplaceView, replacement: Replacement
     ) -> ReplaceView:
@@ -133,6 +155,9 @@ class ConfigReplacement:
         published = {outcome.key for outcome in view.outcomes if not outcome.failure}
         found = await self._center.search_configs(wanted, request.viewer)
         found = [c for c in found if not c.record.encrypted_data_key and c.key.config not in published]
+        if view.outcomes:
+            # Make room for the configurations that did not fit in the previous preview.
+            found.sort(key=lambda c: str(c.key.config) in view.excluded)
         # Configurations that cannot be changed come last, so that they cannot crowd out the others.
         refusals = {c.key: explain_refusal(self._center, request, c.key.config) for c in found[:2000]}
         changes, size = [], 0
@@ -149,7 +174,14 @@ class ConfigReplacement:
             size += sum(len(line.text) for line in change.lines)
         gray = await search_gray_releases(self._center, wanted, request.viewer)
         keys = [config.key for config in gray[:MAX_CHANGES]]
-        return view._replace(changes=changes, unlisted=len(found) - len(changes), gray=keys)
+        # A change with a warning stays selected only if the viewer selected it for these same strings.
+        is_reviewed = view.values.get_text("reviewed") == view.digest
+        accepted = view.values.get_flags(TAKE_PREFIX) if is_reviewed else []
+        warned = {str(change.key) for change in changes if change.warning}
+        excluded = warned.difference(accepted).union(view.excluded)
+        return view._replace(
+            changes=changes, unlisted=len(found) - len(changes), gray=keys, excluded=excluded
+        )
 
     async def _render(self, request: PageRequest, view: ReplaceView) -> web.Response:
         return await self._renderer.render_large_page(
@@ -160,6 +192,19 @@ class ConfigReplacement:
             path=CONFIGS_PATH,
             status=view.problem.status if view.problem is not None else web.HTTPOk.status_code,
         )
+
+
+def _make_undo_url(outcomes: Sequence[Outcome]) -> str:
+    written = [(outcome.key, outcome.written) for outcome in outcomes if outcome.written is not None]
+    if not written:
+        return ""
+    # The period keeps the author's other changes out of the undo, even if the timeline groups them together.
+    times = [record.changed_at for _, record in written]
+    since, until = min(times), math.nextafter(max(times), math.inf)
+    key, record = written[-1]
+    return make_query_url(
+        UNDO_PATH, {"config": str(key), "version": record.version}, since=since, until=until
+    )
 
 
 def _preview(

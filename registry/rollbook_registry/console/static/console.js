@@ -24,13 +24,6 @@ document.addEventListener("click", async (event) => {
   setTimeout(() => (button.textContent = button.dataset.copy), COPIED_MS);
 });
 
-for (const box of document.querySelectorAll("[data-tick-all]")) {
-  box.hidden = false;
-  box.addEventListener("change", () => {
-    for (const other of box.form.querySelectorAll("[type=checkbox]")) other.checked = box.checked;
-  });
-}
-
 // The undo button states how many of the selected configurations it will delete.
 const undo = document.getElementById("undo");
 function labelUndoButton() {
