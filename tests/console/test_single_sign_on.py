@@ -153,6 +153,26 @@ async def test_provider_groups_determine_permissions(registry, provider, new_pag
     assert ("sso:ann", "sso:ann", "success") in find_logins()
 
 
+async def test_a_draft_survives_a_login_with_single_sign_on(registry, provider, browser):
+    await provider.start(registry.url, groups=GROUPS)
+    context = await browser.new_context(ignore_https_errors=True)
+    page = await sign_in(await context.new_page(), registry.url, "root", "/console/new-namespace")
+    await page.locator("#namespace").fill("kept")
+    await context.clear_cookies()
+    await page.keyboard.press("Enter")
+    async with context.expect_page() as opened:
+        await page.get_by_role("link", name="Log in from a new tab").click()
+    tab = await opened.value
+    await tab.get_by_role("link", name="Log in with single sign-on").click()
+    await tab.get_by_label("Account").fill("root")
+    await tab.get_by_role("button", name="Sign in").click()
+    await expect(tab.locator("h1")).to_have_text("You are logged in")
+    await page.get_by_role("button", name="Continue").click()
+    await page.get_by_role("button", name="Continue as sso:root").click()
+    await expect(page.get_by_text("Namespace created.")).to_be_visible()
+    await expect(page.locator("main")).to_contain_text("kept")
+
+
 async def test_an_external_user_is_not_the_local_user_of_the_same_name(registry, provider, new_page):
     await provider.start(registry.url, groups=GROUPS)
     await log_in_with_password(local := await new_page(), registry.url)

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.audit import audit, classify_status
 from rollbook_registry.auth.audit_changes import audit_update
 from rollbook_registry.auth.core import login_tokens, password_rules
@@ -222,22 +223,26 @@ class LoginService:
         if key is not None:
             current = self._records.signing_keys.get(SIGNING_KEY_NAME)
             if key is not current and key != current:
-                raise make_invalid_token_error("the signing key was replaced; log in again")
+                raise make_invalid_token_error(Phrase("the signing key was replaced; log in again"))
         if identity.is_external:
             if not series or series != self.external_series:
-                raise make_invalid_token_error("the single sign-on settings have changed; log in again")
+                raise make_invalid_token_error(
+                    Phrase("the single sign-on settings have changed; log in again")
+                )
         elif series:
             user = self._records.users.get(identity.name)
             if user is None or user.series != series:
                 raise make_invalid_token_error(
-                    "the user was deleted or logged out, or the password has changed; log in again"
+                    Phrase("the user was deleted or logged out, or the password has changed; log in again")
                 )
             if identity.role is Role.ADMINISTRATOR and not user.admin:
-                raise make_invalid_token_error("the user is no longer an administrator; connect again")
+                raise make_invalid_token_error(
+                    Phrase("the user is no longer an administrator; connect again")
+                )
         if identity.expires and self._wall() >= identity.expires + (CLOCK_LEEWAY if key is None else 0):
             raise Problem(
                 "token_expired",
-                "the token has expired; log in again",
+                Phrase("the token has expired; log in again"),
                 field=TOKEN_FIELD,
                 accepted=ACCEPTED_LOGIN_TOKEN,
             )
@@ -250,12 +255,12 @@ class LoginService:
         self._record_service.check_records_known()
         key = self._records.signing_keys.get(SIGNING_KEY_NAME)
         if key is None:
-            raise make_invalid_token_error("this registry has not issued any tokens yet")
+            raise make_invalid_token_error(Phrase("this registry has not issued any tokens yet"))
         identity = login_tokens.decode_login_token(token, key, self._records.users)
         if not identity.is_external:
             self._check_logins_enabled()
             if not identity.login.series:
-                raise make_invalid_token_error("it was not issued by this registry")
+                raise make_invalid_token_error(Phrase("it was not issued by this registry"))
         return identity
 
     def _check_logins_enabled(self) -> None:
@@ -277,7 +282,7 @@ class LoginService:
         """Raise a 401 `Problem` if the user or service account has logged out of this session."""
         logouts = self._records.logouts.get(make_subject_key(subject))
         if logouts is not None and logouts.has_ended(session):
-            raise make_invalid_token_error("you have logged out of this session; log in again")
+            raise make_invalid_token_error(Phrase("you have logged out of this session; log in again"))
 
     async def end_session(self, subject: str, session: str) -> None:
         """Revoke a session on every replica. Raises `Problem` if the store is unavailable."""

@@ -22,6 +22,7 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.api_server_client import ApiServerError
 from rollbook_registry.auth.core.identity import (
     CLOCK_LEEWAY,
@@ -66,7 +67,9 @@ _ALGORITHMS: Final = ["RS256", "ES256", "ES384", "ES512", "RS384", "RS512"]
 
 
 def _make_rejected_token_error(detail: str) -> Problem:
-    return Problem("unauthenticated", f"invalid token: {detail}", field="Authorization")
+    return Problem(
+        "unauthenticated", Phrase("invalid token: %(reason)s", reason=detail), field="Authorization"
+    )
 
 
 def _hash_token(token: str) -> bytes:
@@ -133,7 +136,7 @@ class ServiceAccountAuthenticator:
                 options={"require": ["exp", "iss", "aud", "sub"]},
             )
         except jwt.ExpiredSignatureError:
-            raise Problem("token_expired", "the token has expired", field="Authorization") from None
+            raise Problem("token_expired", Phrase("the token has expired"), field="Authorization") from None
         except jwt.InvalidTokenError as error:
             raise _make_rejected_token_error(str(error)) from None
         issuer = claims["iss"]

@@ -144,7 +144,7 @@ class LiveUpdates:
                     else:
                         await response.write(b":\n\n")
             if not self._long_polls.ended:
-                await response.write(_CHANGE_EVENT)  # takes a viewer without access to the login page
+                await response.write(_CHANGE_EVENT)  # the page's refresh detects the loss of access
         except ConnectionError:
             pass  # the page was closed
         finally:

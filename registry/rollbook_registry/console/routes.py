@@ -7,6 +7,7 @@ is also where each request is authenticated, so page handlers always receive an 
 from __future__ import annotations
 
 import contextlib
+import functools
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
@@ -22,7 +23,7 @@ from rollbook_registry.api.serving.middleware import (
 )
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ
-from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, ANONYMOUS_ROLES
 from rollbook_registry.console.accounts.login_pages import LoginPages, make_login_url
 from rollbook_registry.console.accounts.role_pages import RolePages
 from rollbook_registry.console.accounts.user_pages import UserPages
@@ -36,7 +37,9 @@ from rollbook_registry.console.configs.replace import ConfigReplacement
 from rollbook_registry.console.framework.action_form import ActionPages
 from rollbook_registry.console.framework.allowed_actions import Abilities
 from rollbook_registry.console.framework.api_calls import ApiCaller
+from rollbook_registry.console.framework.drafts import Drafts
 from rollbook_registry.console.framework.namespace_switcher import build_switcher
+from rollbook_registry.console.framework.page_access import ACCESS_ATTRIBUTES, list_access
 from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import (
     PAGE_NOTICE,
@@ -47,6 +50,7 @@ from rollbook_registry.console.framework.rendering import (
     reject_namespace_title,
 )
 from rollbook_registry.console.framework.sessions_and_csrf import (
+    ACCESS_PATH,
     COOKIE_PATH,
     ENDED_SESSION_KEY,
     BrowserSessions,
@@ -91,7 +95,9 @@ class Console:
             version=__version__,
             can=Abilities(self._access, registry.catalog),
             dashboard_links=parse_dashboard_links(context.dashboard_links, "--dashboard-links"),
+            get_access_attributes=lambda: ACCESS_ATTRIBUTES.get({}),
         )
+        self._drafts = Drafts(renderer, sessions)
         api = ApiCaller(context.api_routes)
         actions = ActionPages(renderer, sessions, api)
         config_import = ConfigImport(context.configs, renderer, sessions, api)
@@ -122,6 +128,7 @@ class Console:
                 has_single_sign_on=sessions.login_kinds.single_sign_on,
             ).make_pages(actions),
             *RolePages(context.roles, renderer, is_enforced=self._access.is_enforced).make_pages(actions),
+            Page("GET", ACCESS_PATH, self._report_access, open_to_all=True),
             Page("GET", "/console/language", self._switch_language, open_to_all=True),
             Page("GET", "/console/static/{name}", self._send_static_file, open_to_all=True),
         ]
@@ -151,15 +158,41 @@ class Console:
         _select_language(request)
         viewer = await self._identify_viewer(request)
         can_read = switcher = None
-        if not request.path.startswith(("/console/static/", "/console/live", "/console/login")):
+        if not request.path.startswith(("/console/static/", "/console/live", "/console/login", ACCESS_PATH)):
             # Error pages have a switcher too, so build it first and leave any rejection to the checks below.
             with contextlib.suppress(Problem):
                 _check_can_read(request, viewer)
                 can_read = self._access.authorize_listing(viewer)
                 SWITCHER.set(switcher := await build_switcher(self._context, request, viewer, can_read))
         page, path = self._find_page(request)
+        handle = functools.partial(self._call_handler, request, page, path, can_read)
+        if request.method == "POST":
+            if not page.open_to_all:
+                handle = functools.partial(self._drafts.submit_or_keep, request, handle)
+            response = await sessions.submissions.run_once(
+                request, handle, lambda: list_access(self._context, viewer)
+            )
+        else:
+            response = await handle()
+        if not response.prepared:
+            sessions.remember_form_secret(request, response)
+            if ENDED_SESSION_KEY in request:
+                forget_searches(response)
+            if switcher is not None:
+                switcher.remember_choice(response)
+            if notice and response.content_type == "text/html":
+                sessions.forget_notice(response)
+        return response
+
+    async def _call_handler(
+        self, request: web.Request, page: Page, path: dict[str, str], can_read: ServiceFilter | None
+    ) -> web.StreamResponse:
+        viewer, switcher = request[IDENTITY_KEY], SWITCHER.get()
         if not page.open_to_all:
             _check_can_read(request, viewer)
+            if self._sessions.login_kinds.any:
+                access = " ".join(sorted(list_access(self._context, viewer)))
+                ACCESS_ATTRIBUTES.set({"data-access": access, "data-method": request.method})
         asked = PageRequest(
             http=request,
             path=path,
@@ -171,16 +204,7 @@ class Console:
             reject_namespace_title(asked.get_text(field), field)
         if "service" in path:
             self._access.check_access(viewer, parse_service_path(asked), READ)
-        response = await page.handler(asked)
-        if not response.prepared:
-            sessions.remember_form_secret(request, response)
-            if ENDED_SESSION_KEY in request:
-                forget_searches(response)
-            if switcher is not None:
-                switcher.remember_choice(response)
-            if notice and response.content_type == "text/html":
-                sessions.forget_notice(response)
-        return response
+        return await page.handler(asked)
 
     def _find_filter(self, page: Page, viewer: ClientIdentity) -> ServiceFilter:
         if page.open_to_all:
@@ -230,6 +254,15 @@ class Console:
         if problem.status == web.HTTPServiceUnavailable.status_code:
             response.headers["Retry-After"] = "1"
         return response
+
+    async def _report_access(self, request: PageRequest) -> web.Response:
+        """Return the viewer's current access, which open pages compare with the access that they need."""
+        report = {
+            "access": sorted(list_access(self._context, request.viewer)),
+            "is_logged_in": request.viewer.role not in ANONYMOUS_ROLES,
+            "ended": request.http.get(ENDED_SESSION_KEY, ""),
+        }
+        return web.json_response(report, headers=SECURITY_HEADERS | {"Cache-Control": "no-store"})
 
     async def _switch_language(self, request: PageRequest) -> web.Response:
         """Remember a language for a year, and return to the previous page if it can be opened again."""

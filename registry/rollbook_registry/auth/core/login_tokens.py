@@ -18,6 +18,7 @@ import hmac
 import json
 from typing import TYPE_CHECKING, Any, Final
 
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.identity import Login, Role, make_user_identity
 from rollbook_registry.auth.core.nacos_token_extraction import make_invalid_token_error
 
@@ -65,11 +66,11 @@ def decode_login_token(token: str, key: SigningKey, users: Mapping[str, User]) -
         )
     payload = token.partition(".")[2].partition(".")[0]
     if not token.isascii() or not hmac.compare_digest(token, _sign(payload, key)):
-        raise make_invalid_token_error("it was not signed by this registry")
+        raise make_invalid_token_error(Phrase("it was not signed by this registry"))
     try:
         claims = json.loads(base64.urlsafe_b64decode(payload + "=="))
         if claims["iss"] not in {_USER_ISSUER, _EXTERNAL_ISSUER} or not isinstance(claims["sub"], str):
-            raise make_invalid_token_error("its issuer or subject is invalid")
+            raise make_invalid_token_error(Phrase("its issuer or subject is invalid"))
         name, expires, series = claims["sub"], int(claims["exp"]), str(claims["series"])
         if claims["iss"] == _EXTERNAL_ISSUER:
             admin, roles = claims["admin"] is True, tuple(claims["roles"])

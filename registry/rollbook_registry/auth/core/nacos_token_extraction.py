@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -51,10 +52,10 @@ def extract_access_token(*sources: Mapping[str, object]) -> str:
     return ""
 
 
-def make_invalid_token_error(reason: str) -> Problem:
+def make_invalid_token_error(reason: str | Phrase) -> Problem:
     return Problem(
         "unauthenticated",
-        f"invalid token: {reason}",
+        Phrase("invalid token: %(reason)s", reason=reason),
         field=TOKEN_FIELD,
         accepted=ACCEPTED_LOGIN_TOKEN,
     )

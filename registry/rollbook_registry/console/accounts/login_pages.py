@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook_registry.auth.audit import note_effect
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.console.framework.api_calls import ApiCall
 from rollbook_registry.console.framework.forms import read_form
@@ -85,6 +86,7 @@ class LoginPages:
         return [
             Page("GET", LOGIN_PATH, self.show_login, open_to_all=True),
             Page("POST", LOGIN_PATH, self.log_in, open_to_all=True),
+            Page("GET", f"{LOGIN_PATH}/done", self.show_logged_in),
             Page("POST", FIRST_ADMINISTRATOR_PATH, self.create_first_administrator, open_to_all=True),
             Page("POST", "/console/logout", self.log_out, open_to_all=True),
             Page("GET", ACCOUNT_PATH, self.show_account),
@@ -116,6 +118,12 @@ class LoginPages:
             return self.render_login(request, path, username=form.get_text("username"), problem=problem)
         return response
 
+    async def show_logged_in(self, request: PageRequest) -> web.Response:
+        """End a login that was opened in a new tab to preserve a draft."""
+        if request.viewer.role is Role.ANONYMOUS:
+            raise web.HTTPSeeOther(make_login_url(request.http.path))
+        return self._renderer.render_page("logged_in.html", None, viewer=request.viewer, path=LOGIN_PATH)
+
     async def create_first_administrator(self, request: PageRequest) -> web.Response:
         form = await read_form(request.http)
         try:
@@ -125,14 +133,19 @@ class LoginPages:
             return self.render_login(request, COOKIE_PATH, problem=problem)
 
     async def log_out(self, request: PageRequest) -> web.Response:
-        form = await read_form(request.http)
-        self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
+        if SESSION_COOKIE not in request.http.cookies:
+            raise web.HTTPSeeOther(COOKIE_PATH)
+        # The form expires with its session, but the cookie must still be deleted.
+        if ENDED_SESSION_KEY not in request.http:
+            form = await read_form(request.http)
+            self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
         return await self._sessions.log_out(request.http)
 
     async def create_login_command(self, request: PageRequest) -> web.Response:
         form = await read_form(request.http)
         self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
         login = await self._sessions.issue_command_line_token(request.http, request.viewer)
+        note_effect()  # a reload must show this token instead of issuing another
         command = shlex.join(["rollbook", "login", REGISTRY_URL.get(), "--token", login.access_token])
         return await self.show_account(request, login_command=command, token_ttl=login.token_ttl)
 

@@ -145,6 +145,7 @@ class ApiCaller:
                 form.action = ""  # audit the API call instead of the form submission
             values = route.parse_parameters(call.path, call.query.items())
             response = await route.handler(_ConsoleRequest(request, call, viewer), values)
+        form.has_effect |= audited.has_effect
         body = response.body if isinstance(response, web.Response) else None
         value = None
         if isinstance(body, bytes) and body:

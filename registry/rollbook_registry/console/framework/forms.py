@@ -25,6 +25,7 @@ from rollbook.phrases import Phrase
 from rollbook_registry.api.percent_encoding import decode_form_value
 from rollbook_registry.api.serving.middleware import read_limited_body
 from rollbook_registry.console.framework.api_calls import PASSWORD_PLACEHOLDER
+from rollbook_registry.console.framework.page_types import FIELDS_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping, Sequence
@@ -220,6 +221,7 @@ async def read_form(
     # Converting CRLF to LF can halve the size, so anything smaller may still be valid content.
     if len(values.get(content_field, "").encode()) > 2 * MAX_CONFIG_BYTES:
         raise request_too_large(CONTENT_LIMIT)
+    request[FIELDS_KEY] = values
     return FormValues(values)
 
 

@@ -8,12 +8,12 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
+from aiohttp import web
+
 from rollbook.errors import bad_value
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
-
-    from aiohttp import web
 
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.model.service_filter import ServiceFilter
@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 _PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
 
 MAX_PAGE_NUMBER: Final = 1_000_000
+
+FIELDS_KEY: Final[web.RequestKey[Mapping[str, str]]] = web.RequestKey("fields")
+"""The fields of a URL-encoded form, once it has been read."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,7 +9,7 @@ ID, so the API rejects it after a logout too. A service account token was issued
 until it expires, so only the cookie that wraps it can be revoked.
 
 Cookies are ``HttpOnly`` and ``SameSite=Strict``. In addition, every POST must include a CSRF token that is
-derived from a cookie.
+derived from a cookie. The token also contains a nonce, which identifies one rendering of a form.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Login
 from rollbook_registry.auth.core.login_lifetimes import COMMAND_LINE_TOKEN_TTL, MAX_SESSION_AGE
 from rollbook_registry.auth.core.logout_records import SESSION_ID
 from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
+from rollbook_registry.console.framework.submissions import Submissions
 from rollbook_registry.console.text.translation import gettext, translate
 
 if TYPE_CHECKING:
@@ -51,6 +52,7 @@ MAX_NOTICE_LENGTH: Final = 500
 MAX_NOTICE_AGE: Final = 60
 
 COOKIE_PATH: Final = "/console"
+ACCESS_PATH: Final = "/console/access"
 
 SEARCH_PATH: Final = "/console/search"
 SEARCH_COOKIE: Final = "rollbook-searches"
@@ -92,6 +94,7 @@ class BrowserSessions:
         self._user_sessions = user_sessions
         self._logins = logins
         self._settings = settings
+        self.submissions = Submissions()
         # With --auth none, all clients have the same permissions, so the console offers no login.
         self.login_kinds = LoginKinds(
             password=settings.needs_identity and logins.login_required,
@@ -104,6 +107,8 @@ class BrowserSessions:
         try:
             return await self._find_viewer(request)
         except Problem as problem:
+            if request.path == ACCESS_PATH and problem.status != web.HTTPUnauthorized.status_code:
+                raise  # an open page must not mistake an outage for the end of its session
             request[ENDED_SESSION_KEY] = translate(problem.detail_phrase)
             return None
 
@@ -281,7 +286,7 @@ class BrowserSessions:
         secret = _get_form_secret(request)
         if not secret:
             secret = request[FORM_SECRET_KEY] = secrets.token_urlsafe(24)
-        return _compute_form_token(secret)
+        return f"{secrets.token_hex(8)}.{_compute_form_token(secret)}"
 
     def remember_form_secret(self, request: web.Request, response: web.StreamResponse) -> None:
         """Set the CSRF cookie if a new secret was generated while rendering this response."""
@@ -290,8 +295,11 @@ class BrowserSessions:
             self._set_cookie(request, response, FORM_COOKIE, secret, MAX_SESSION_AGE)
 
     def check_form_token(self, request: web.Request, token: str) -> None:
-        secret = _get_form_secret(request)
-        if not secret or not hmac.compare_digest(_compute_form_token(secret).encode(), token.encode()):
+        """Reject a forged or expired form, and interrupt a repeated one. Call this after reading the form."""
+        # The first submission may have started or ended the session, so either cookie can prove its origin.
+        cookies = [request.cookies.get(name, "") for name in (SESSION_COOKIE, FORM_COOKIE)]
+        self.submissions.claim(request, is_own=any(_is_token_of(cookie, token) for cookie in cookies))
+        if not _is_token_of(_get_form_secret(request), token):
             raise Problem(
                 "forbidden",
                 (
@@ -322,7 +330,14 @@ def audit_attempt(action: str, request: web.Request, **details: str) -> AuditedR
 
 
 def _get_form_secret(request: web.Request) -> str:
-    return request.cookies.get(SESSION_COOKIE) or request.cookies.get(FORM_COOKIE, "")
+    # A form from a session that has ended must expire, or it would be submitted anonymously.
+    session = "" if ENDED_SESSION_KEY in request else request.cookies.get(SESSION_COOKIE)
+    return session or request.cookies.get(FORM_COOKIE, "")
+
+
+def _is_token_of(secret: str, token: str) -> bool:
+    proof = token.rpartition(".")[2]
+    return bool(secret) and hmac.compare_digest(_compute_form_token(secret).encode(), proof.encode())
 
 
 def _compute_form_token(secret: str) -> str:

@@ -3,6 +3,7 @@
 
 const REFRESH_MS = 10000; // keeps relative times such as "5 s ago" current
 const RETRY_MS = 3000;
+const ACCESS_MS = 3000;
 const SLOW_MS = 2000;
 const COPIED_MS = 1500;
 const RETURN_SHOWN_MS = 60000;
@@ -183,6 +184,51 @@ window.addEventListener("beforeunload", () => {
   expectAnswer();
 });
 
+// --- loss of access ------------------------------------------------------------------------------------
+
+const access = document.getElementById("access");
+let isWithdrawn = false;
+
+// The response to a submission can show the form again, with what was typed before.
+let hasDraft = access?.dataset.method === "POST" && Boolean(document.querySelector("main form[method=post]"));
+document.addEventListener("input", ({ target }) => (hasDraft ||= target.form?.matches("main [method=post]")));
+
+/** Removes what the viewer may no longer be allowed to see. A draft stays, without its diffs and commands. */
+function withdraw(report) {
+  isWithdrawn = true;
+  disconnect();
+  showConnection("");
+  const texts = access.dataset;
+  const hasEnded = "hadSession" in texts && !report.is_logged_in;
+  const ended = report.ended ? texts.endedBecause.replace("{reason}", () => report.ended) : texts.ended;
+  const note = Object.assign(document.createElement("p"), { className: "note warn", role: "alert" });
+  note.append(`${hasEnded ? ended : texts.changed} ${hasDraft ? texts.kept : texts.removed} `);
+  const main = document.querySelector("main");
+  if (hasDraft) {
+    for (const shown of main.querySelectorAll("pre:has(code), table.keys")) shown.remove();
+  } else {
+    const here = location.pathname + location.search;
+    const href = hasEnded ? `/console/login?next=${encodeURIComponent(here)}` : here;
+    note.append(Object.assign(document.createElement("a"), { href, textContent: hasEnded ? texts.logIn : texts.reload }));
+    main.replaceChildren();
+  }
+  main.prepend(note);
+  for (const stale of document.querySelectorAll("#switcher, .viewer")) stale.remove();
+}
+
+async function checkAccess() {
+  if (!access || isWithdrawn) return;
+  const answer = await fetch("/console/access").catch(() => null);
+  if (!answer?.ok) return;
+  const report = await answer.json();
+  const isIntact = access.dataset.access.split(" ").every((item) => !item || report.access.includes(item));
+  if (!isIntact && !isWithdrawn) withdraw(report);
+}
+
+// Polling does not occupy one of the browser's six connections, and also covers pages without live updates.
+setInterval(() => document.hidden || checkAccess(), ACCESS_MS);
+document.addEventListener("visibilitychange", () => document.hidden || checkAccess());
+
 // --- fetching the page again ---------------------------------------------------------------------------
 
 let fetching = false;
@@ -199,11 +245,10 @@ async function refresh() {
   try {
     const namespace = encodeURIComponent(switcher?.dataset.namespace ?? "");
     const answer = await fetch(location.href, { headers: { Accept: "text/html", "Rollbook-Namespace": namespace } });
-    if (answer.redirected) {
-      location.replace(answer.url); // the session has expired, so go to the login page
-      return;
-    }
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+    if (answer.redirected || !answer.ok) await checkAccess();
+    if (isWithdrawn) return clearTimeout(late);
+    if (answer.redirected) return location.replace(answer.url);
     if (answer.ok) {
       // If another tab has switched the language, patching would mix two languages.
       if (page.documentElement.lang !== document.documentElement.lang) return location.reload();
@@ -216,6 +261,8 @@ async function refresh() {
     }
     clearTimeout(late);
     if (answer.ok) showAnswer();
+    // The registry is reachable if it explains why the page is unavailable, such as after a deletion.
+    else if ([403, 404].includes(answer.status)) showConnection(page.querySelector(".lead").textContent);
     else showLoss();
   } catch {
     clearTimeout(late);
@@ -239,7 +286,8 @@ function connect() {
   changes.addEventListener("change", refresh);
   changes.addEventListener("open", refresh);
   changes.addEventListener("error", () => {
-    if (!leaving) showLoss();
+    // The stream also ends when the viewer loses access, so let a refresh determine the cause.
+    if (!leaving) refresh();
     // EventSource reconnects automatically after a network error, but gives up after an HTTP error such as
     // 503.
     if (changes?.readyState !== EventSource.CLOSED) return;
@@ -258,7 +306,7 @@ function disconnect() {
 /** Connects only while the tab is visible, because browsers allow just six connections per server. */
 function follow() {
   disconnect();
-  if (!document.hidden) connect();
+  if (!document.hidden && !isWithdrawn) connect();
 }
 
 if (address) {

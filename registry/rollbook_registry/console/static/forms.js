@@ -14,8 +14,9 @@ for (const form of document.querySelectorAll("[data-command-form]")) {
     values.set("step", "preview");
     const answer = await fetch(location.href, { method: "POST", body: values, headers: { Accept: "text/html" } });
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
-    const command = page.getElementById("command");
-    if (command && number === latest) document.getElementById("command").replaceWith(command);
+    if (number !== latest) return;
+    // The response has no command if the session has ended, and the previous command no longer matches the form.
+    document.getElementById("command").replaceChildren(...(page.getElementById("command")?.childNodes ?? []));
   };
 
   form.addEventListener("input", () => {

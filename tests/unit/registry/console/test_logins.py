@@ -404,3 +404,24 @@ async def test_no_login_is_offered_when_auth_is_disabled(start):
             assert person.status == 200
             assert "--auth users" in page
             assert "/console/new-" not in page
+
+
+async def test_draft_survives_the_end_of_a_service_account_session(start):
+    async with in_kubernetes(start) as (registry, key), visitor(registry) as person:
+
+        async def log_in():
+            await person.open("/console/login")
+            await person.submit("/console/login", token=key.token(account="ops/admin"))
+
+        await log_in()
+        form = await person.open("/console/new-namespace")
+        await log_out(person)
+        person.path, person.text = "/console/new-namespace", form
+        draft = await person.submit(namespace="a")
+        assert "Log in to continue" in draft
+        await log_in()
+        person.path, person.text = "/console/new-namespace", draft
+        assert "Continue as ops/admin" in await person.submit()
+        assert registry.catalog.durable_records.namespaces == {}
+        await person.submit()
+        assert registry.catalog.durable_records.namespaces["a"].made_by == "administrator:ops/admin"

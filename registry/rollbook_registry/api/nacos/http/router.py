@@ -28,7 +28,7 @@ from rollbook_registry.api.nacos.audit_events import RELOAD_CALL, describe_http_
 from rollbook_registry.api.nacos.http.call_table import make_call_table
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
 from rollbook_registry.api.nacos.http.configs.call_table import make_config_calls
-from rollbook_registry.api.nacos.http.configs.zip_uploads import UPLOAD_KEY, read_upload
+from rollbook_registry.api.nacos.http.configs.zip_uploads import read_upload
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, problem_to_nacos_error
 from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches, ServerStateHandlers
 from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
@@ -307,7 +307,7 @@ class NacosHttpApi:
         if token or find_basic_credentials(request.headers) or "password" in parameters:
             return parameters
         await turn.enter_async_context(self._anonymous_uploads.take_turn())
-        upload = request[UPLOAD_KEY] = await read_upload(request)
+        upload = await read_upload(request)
         names = upload.texts.keys() & {TOKEN_FIELD, TOKEN_FIELD.lower(), "username", "password"}
         return parameters.with_parameters({name: upload.texts[name] for name in names})
 

@@ -61,7 +61,7 @@ class Upload(NamedTuple):
 
 
 UPLOAD_KEY: Final = web.RequestKey("upload", Upload)
-"""The upload, if the router has already read it to find the client's credentials."""
+"""The upload, once it has been read. The Nacos router can read it early to find the credentials."""
 
 
 async def check_may_import(center: ConfigCenter, identity: ClientIdentity) -> None:
@@ -97,7 +97,9 @@ async def read_upload(request: web.Request, file_fields: Sequence[str] = ("file"
         if len(value) > _MAX_TEXT_FIELD_BYTES:
             accepted = f"at most {_MAX_TEXT_FIELD_BYTES} bytes; send the zip file in the field 'file'"
             raise bad_size(name, f"{len(value)} bytes", accepted)
-    return Upload(files, {name: value.decode(errors="replace") for name, value in fields.items()})
+    texts = {name: value.decode(errors="replace") for name, value in fields.items()}
+    request[UPLOAD_KEY] = Upload(files, texts)
+    return request[UPLOAD_KEY]
 
 
 async def open_archive(data: bytes, *, group: str = "") -> ConfigArchive:
