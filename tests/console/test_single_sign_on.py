@@ -209,14 +209,13 @@ async def test_the_login_command_works_until_the_session_ends(registry, provider
     assert status == 0, output
     assert "nacos" in output
 
-    # The token also works as a session cookie, but the tokens that it creates expire no later than it does.
+    # The token is not accepted as a session cookie, so it cannot be used to create further tokens.
     other = await new_page()
     await other.context.add_cookies(
         [{"name": "rollbook-login", "value": f"user:{token}", "url": registry.url}]
     )
     await other.goto(f"{registry.url}/console/account")
-    await until(lambda: time.time() + 3600 >= get_expiry(token) + 1)
-    assert get_expiry((await create_command(other))[-1]) == get_expiry(token)
+    await expect(other.get_by_role("status").filter(has_text="no longer valid")).to_be_visible()
 
     await page.get_by_role("button", name="Log out").click()
     await expect(page.locator("h1")).to_have_text("Log in")

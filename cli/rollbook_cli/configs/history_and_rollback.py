@@ -71,10 +71,6 @@ async def roll_back_config(api: ApiClient, data_id: str, version: int | None, no
         click.echo(f"{data_id} is unchanged, because it already matches {old}")
     else:
         click.echo(f"{data_id} rolled back to {old} (now version {published.version})")
-    if history and history[0].md5:
-        names = ("type", "description", "tags", "app", "use", "effect", "schema")
-        if restored := [name for name in names if getattr(history[0], name) != getattr(published, name)]:
-            click.echo(f"The rollback also restored these attributes: {', '.join(restored)}")
     if history and history[0].md5 == published.md5:
         different = next((v.version for v in history if v.md5 not in {"", published.md5}), None)
         hint = f"; the latest version with different content is {different}" if different else ""

@@ -64,7 +64,7 @@ def _format_proposal(proposal: Proposal) -> str:
     return "\n".join(lines)
 
 
-def _describe_outdated(proposal: ProposalInfo) -> str:
+def describe_outdated(proposal: ProposalInfo) -> str:
     return (
         f"{proposal.data_id} has changed since this proposal was made, so publishing it may undo those "
         f"changes; merge them and propose again with --base-version {proposal.current_version}, or pass that "
@@ -72,20 +72,13 @@ def _describe_outdated(proposal: ProposalInfo) -> str:
     )
 
 
-def check_proposal_is_current(proposal: ProposalInfo) -> None:
-    if proposal.base_version != proposal.current_version:
-        raise click.ClickException(_describe_outdated(proposal))
-
-
 def _warn_of_problems(proposal: ProposalInfo, content: bytes) -> None:
     if proposal.base_version != proposal.current_version:
-        click.echo(f"Warning: {_describe_outdated(proposal)}", err=True)
+        click.echo(f"Warning: {describe_outdated(proposal)}", err=True)
     warn_of_syntax_error(proposal.data_id, content, proposal.type)
 
 
-async def review_proposal(
-    api: ApiClient, data_id: str, etag: str | None, verb: str, *, overwrites: bool = False
-) -> str:
+async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: str) -> str:
     """Return the ETag of what the user has seen. Without ``etag``, show the proposal and ask about it."""
     if etag is not None:
         return etag
@@ -96,8 +89,6 @@ async def review_proposal(
         )
     proposal = await api.fetch_json(proposal_url_path(data_id), Proposal, query=make_reveal_query())
     click.echo(_format_proposal(proposal))
-    if not overwrites:
-        check_proposal_is_current(proposal)
     _warn_of_problems(proposal, proposal.content.encode())
     with handle_interrupts(signal.default_int_handler):
         click.confirm(f"{verb} this proposal?", abort=True)
@@ -174,12 +165,10 @@ async def publish_proposal(
     On a terminal, the command shows the diff and asks for confirmation. Otherwise, it requires --etag. Unless
     you give a --note, the history shows the note of the proposal.
     """
-    etag = await review_proposal(api, data_id, etag, "Publish", overwrites=base_version is not None)
+    etag = await review_proposal(api, data_id, etag, "Publish")
     headers = {"If-Match": f'"{etag}"'}
-    path, query = (
-        f"{proposal_url_path(data_id)}/publish",
-        make_note_query(note) | make_base_query(base_version),
-    )
+    path = f"{proposal_url_path(data_id)}/publish"
+    query = make_note_query(note) | make_base_query(base_version)
     published = await api.send_json("POST", path, ConfigInfo, query=query, headers=headers)
     click.echo(f"Published the proposal for {data_id} (now version {published.version})")
     await warn_of_kept_clients(api, data_id)

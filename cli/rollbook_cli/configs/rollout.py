@@ -15,12 +15,7 @@ from rollbook.model.config_responses import Proposal
 from rollbook_cli.configs.changed_lines import reveal_option
 from rollbook_cli.configs.content import STANDARD_INPUT, data_id_argument, note_option, read_text_argument
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
-from rollbook_cli.configs.proposals import (
-    check_proposal_is_current,
-    etag_option,
-    proposal_url_path,
-    review_proposal,
-)
+from rollbook_cli.configs.proposals import describe_outdated, etag_option, proposal_url_path, review_proposal
 from rollbook_cli.configs.rollout_release import RolloutRelease
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, YAML, print_result
@@ -153,8 +148,9 @@ async def roll_out_config(
             raise click.UsageError("FILE cannot be combined with --proposal")
         etag = await review_proposal(api, data_id, etag, "Roll out")
         pending = await api.fetch_json(proposal_url_path(data_id), Proposal)
-        if pending.etag == etag:  # The rollout itself reports an outdated ETag.
-            check_proposal_is_current(pending)
+        # The rollout itself reports an outdated ETag.
+        if pending.etag == etag and pending.base_version != pending.current_version:
+            raise click.ClickException(describe_outdated(pending))
         text = pending.content.encode()
     elif etag is not None:
         raise click.UsageError("--etag requires --proposal")

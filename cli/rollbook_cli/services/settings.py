@@ -16,7 +16,6 @@ from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.records import AllSettings, ServiceSettings, SettingsListed
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_if_changed
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import output_option, print_result
@@ -184,11 +183,7 @@ async def fetch_settings(api: ApiClient, path: str) -> ServiceSettings:
 
 
 async def update_settings(
-    api: ApiClient,
-    service: str,
-    change: Callable[[ServiceSettings], ServiceSettings],
-    *,
-    deletes_empty: bool = False,
+    api: ApiClient, service: str, change: Callable[[ServiceSettings], ServiceSettings]
 ) -> ServiceSettings:
     """Apply ``change`` to a service's current settings, and return the result.
 
@@ -203,17 +198,7 @@ async def update_settings(
         changed = change(present)
         if changed is present:
             return present
-        if not deletes_empty or changed != ServiceSettings():
-            return await api.send_json("PUT", path, ServiceSettings, changed, headers=unchanged)
-        try:
-            # Empty settings would keep the service from being removed after its last instance.
-            await api.send_json("DELETE", path, type(None), headers=unchanged)
-        except RefusedError as error:
-            if error.code != "not_found":
-                raise
-            # Either someone else has deleted the settings, or this replica has not received them yet.
-            raise RefusedError(error.message, "precondition_failed", error.field) from None
-        return changed
+        return await api.send_json("PUT", path, ServiceSettings, changed, headers=unchanged)
 
     return await retry_if_changed(f"service {service}", read_and_write)
 

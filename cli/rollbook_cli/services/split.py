@@ -65,7 +65,7 @@ async def split_traffic(
         return msgspec.structs.replace(changed, made_by="")
 
     await print_hints(api, service)
-    settings = await update_settings(api, service, set_split, deletes_empty=True)
+    settings = await update_settings(api, service, set_split)
     listed = await api.fetch_json(path, ServiceList)
     if listed.saved_split and settings == ServiceSettings():
         click.echo(

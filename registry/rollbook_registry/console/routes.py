@@ -200,11 +200,18 @@ class Console:
             can_read=can_read or self._find_filter(page, viewer),
             namespace=request.query.get("namespace", switcher.current if switcher else "").strip(),
         )
-        for field in () if page.checks_namespaces else ("namespace", "from_namespace"):
-            reject_namespace_title(asked.get_text(field), field)
-        if "service" in path:
-            self._access.check_access(viewer, parse_service_path(asked), READ)
-        return await page.handler(asked)
+        try:
+            for field in ("namespace", "from_namespace"):
+                reject_namespace_title(asked.get_text(field), field)
+            if "service" in path:
+                self._access.check_access(viewer, parse_service_path(asked), READ)
+            return await page.handler(asked)
+        except Problem as problem:
+            if page.show_form is None or problem.code not in {"bad_value", "not_found", "too_large"}:
+                raise
+            response = await page.show_form(asked, problem)
+            response.set_status(problem.status)
+            return response
 
     def _find_filter(self, page: Page, viewer: ClientIdentity) -> ServiceFilter:
         if page.open_to_all:

@@ -6,6 +6,7 @@ import contextlib
 import math
 import re
 from datetime import UTC, timedelta, timezone, tzinfo
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -18,10 +19,10 @@ from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.timeline import parse_time
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
-from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
+from rollbook_registry.console.configs.actions import describe_restored_details
 from rollbook_registry.console.configs.bulk_changes import (
     MAX_CHANGES,
     MAX_PREVIEW_CHARACTERS,
@@ -31,15 +32,14 @@ from rollbook_registry.console.configs.bulk_changes import (
     apply_selected,
     explain_refusal,
     list_excluded,
-    parse_version,
 )
-from rollbook_registry.console.configs.pages import compare_versions, parse_config_name
+from rollbook_registry.console.configs.pages import compare_versions, parse_config_name, parse_version
 from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
 from rollbook_registry.incidents.timeline import TimelineFilter
-from rollbook_registry.incidents.undo import find_restored_version, group_versions, is_undone
+from rollbook_registry.incidents.undo import find_restored_version, group_versions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -47,8 +47,6 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_common.api.failures import Failure
     from rollbook_common.api.timeline import TimelineEntry
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
     from rollbook_registry.console.framework.context import ConsoleContext
     from rollbook_registry.console.framework.page_types import PageRequest
@@ -138,10 +136,8 @@ class TimelinePages:
         values = await read_form(request.http) if is_submitted else FormValues({})
         if is_submitted:
             self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
-        key, version = (
-            parse_config_name(request.get_text("config")),
-            parse_version(request.get_text("version")),
-        )
+        key = parse_config_name(request.get_text("config"))
+        version = parse_version(request.get_text("version"))
         since = parse_time("since", request.get_text("since"), UTC) if request.get_text("since") else 0.0
         until = parse_time("until", request.get_text("until"), UTC) if request.get_text("until") else math.inf
         await self._center.authorize(request.viewer, key, READ)
@@ -154,15 +150,13 @@ class TimelinePages:
             problem = None
             if is_submitted:
                 try:
-                    outcomes = await self._undo_selected(request, values, versions)
+                    make_call = partial(self._make_call, versions, check_note(values.get_text("note")))
+                    outcomes = await apply_selected(self._center, self._api, request, values, make_call)
                 except Problem as error:
                     problem = error
             done = {outcome.key for outcome in outcomes}
             remaining = {config: numbers for config, numbers in versions.items() if config not in done}
             excluded = list_excluded(values, outcomes)
-            if outcomes:
-                # Make room for the configurations that did not fit in the previous preview.
-                remaining = dict(sorted(remaining.items(), key=lambda item: str(item[0]) in excluded))
             changes = await self._preview(request, remaining)
             token, note = self._sessions.make_form_token(request.http), values.get_raw("note")
             view = UndoView(
@@ -174,30 +168,11 @@ class TimelinePages:
                 "config_undo.html", view, diff=diff, viewer=request.viewer, path=TIMELINE_PATH, status=status
             )
 
-    async def _undo_selected(
-        self, request: PageRequest, values: FormValues, versions: dict[ConfigKey, list[int]]
-    ) -> list[Outcome]:
-        note = check_note(values.get_text("note"))
-
-        async def make_call(key: ConfigKey, record: ConfigRecord) -> ApiCall:
-            return self._make_call(key, record, versions.get(key, []), note)
-
-        async def is_applied(key: ConfigKey, _: int) -> bool:
-            return is_undone(self._center.catalog, key, versions.get(key, []))
-
-        return await apply_selected(self._center, self._api, request, values, make_call, is_applied)
-
-    def _make_call(self, key: ConfigKey, record: ConfigRecord, versions: list[int], note: str) -> ApiCall:
-        if restored := find_restored_version(self._center.catalog, key, versions):
+    def _make_call(self, versions: dict[ConfigKey, list[int]], note: str, key: ConfigKey) -> ApiCall:
+        if restored := find_restored_version(self._center.catalog, key, versions.get(key, [])):
             query = {"version": str(restored)} | ({"note": note} if note else {})
-            call = make_config_call("roll_back_config", key, query=query)
-        else:
-            call = make_config_call("delete_config", key)
-        return (
-            call._replace(must_be_new=True)
-            if record.is_deleted
-            else call._replace(if_match=f'"{record.md5}"')
-        )
+            return make_config_call("roll_back_config", key, query=query)
+        return make_config_call("delete_config", key)
 
     async def _preview(
         self, request: PageRequest, versions: dict[ConfigKey, list[int]]
@@ -229,17 +204,9 @@ class TimelinePages:
                     else Phrase("will be deleted")
                 )
                 change = change._replace(lines=lines, effect=effect, deletes=current is not None and not old)
-                changes.append(change._replace(notices=_describe_restored_details(current, old)))
+                notices = describe_restored_details(current, old)
+                changes.append(change._replace(notices=notices, result_md5=old.record.md5 if old else ""))
         return refused[:MAX_CHANGES] + changes
-
-
-def _describe_restored_details(current: StoredConfig | None, old: StoredConfig | None) -> list[Phrase]:
-    """Name the metadata that an undo changes, because the diff shows only the content."""
-    if current is None or old is None:
-        return []
-    fields = ConfigDetails.__struct_fields__
-    names = [name for name in fields if getattr(current.record, name) != getattr(old.record, name)]
-    return [Phrase("these fields will also be restored: %(names)s", names=", ".join(names))] if names else []
 
 
 def _find_time_zone(name: str, offset_minutes: str) -> tzinfo:

@@ -29,25 +29,12 @@ def find_numbered_record(catalog: ConfigCatalog, key: ConfigKey, version: int) -
     return next((record for record in records if record is not None and record.version == version), None)
 
 
-def is_undone(catalog: ConfigCatalog, key: ConfigKey, versions: list[int]) -> bool:
-    """Return whether the only change since a burst has restored the state that preceded it."""
-    current = catalog.find_record(VersionKey(key))
-    if current is None or not versions or current.version != versions[-1] + 1:
-        return False
-    if not current.is_deleted:
-        return versions[0] > 1 and current.restored_version == versions[0] - 1
-    before = find_numbered_record(catalog, key, versions[0] - 1)
-    return versions[0] == 1 or (before is not None and before.is_deleted)
-
-
 def find_restored_version(catalog: ConfigCatalog, key: ConfigKey, versions: list[int]) -> int:
     """Return the version that preceded a burst, or 0 if the configuration did not exist then.
 
     Raises:
         Problem: 409 if undoing the burst would also undo another change, or if that version is gone.
     """
-    if is_undone(catalog, key, versions):
-        raise Problem("conflict", Phrase("it has already been undone"))
     current = catalog.find_record(VersionKey(key))
     if current is None or not versions or versions != list(range(versions[0], current.version + 1)):
         raise Problem("conflict", Phrase("it has changed again since"))

@@ -5,12 +5,12 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from rollbook.errors import Problem, bad_value
+from rollbook.errors import Problem
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.core.draft_bases import find_base_version, get_current_version
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
-from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
+from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 from rollbook_registry.console.configs.pages import (
@@ -18,15 +18,14 @@ from rollbook_registry.console.configs.pages import (
     CONFIGS_PATH,
     compare_versions,
     get_config_key,
+    parse_version,
 )
-from rollbook_registry.console.configs.variants_and_authors import require_version
 from rollbook_registry.console.framework.action_form import Action, compute_version
 from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.forms import FormField
 from rollbook_registry.console.framework.rendering import format_config_key, make_config_url
 from rollbook_registry.console.text.api_codes import translate_code
 from rollbook_registry.console.text.translation import gettext
-from rollbook_registry.storage.core.preconditions import IF_MATCH
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,14 +34,12 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.console.framework.action_form import ActionPages
     from rollbook_registry.console.framework.api_calls import ApiCall
     from rollbook_registry.console.framework.forms import FormValues
     from rollbook_registry.console.framework.page_types import Page, PageRequest
     from rollbook_registry.console.views.config_text import DiffLine
 
-_MAX_VERSION_DIGITS = 15
 _MAX_SHOWN_CHARACTERS = 200
 
 
@@ -83,7 +80,7 @@ class ConfigActions:
         current = self._find_version(key, FORMAL)
         listeners = self._center.describe_clients(key, 0)
         count = sum(count.clients for count in listeners.counts)
-        call = require_version(make_config_call("delete_config", key), current)
+        call = make_config_call("delete_config", key).if_config_unchanged(current)
         return Action(
             title=gettext("Delete %(data_id)s", data_id=key.data_id),
             effect=gettext(
@@ -103,9 +100,7 @@ class ConfigActions:
 
     async def open_rollback(self, request: PageRequest) -> Action:
         key, number = await self._open_config(request), request.path["version"]
-        if not (number.isascii() and number.isdigit() and len(number) <= _MAX_VERSION_DIGITS):
-            raise bad_value("version", number, Phrase("a version number from the configuration's history"))
-        old = await self._history.restore_version(HistoryKey(key, FORMAL, int(number)))
+        old = await self._history.restore_version(HistoryKey(key, FORMAL, parse_version(number)))
         if old is None:
             raise Problem(
                 "not_found",
@@ -113,27 +108,17 @@ class ConfigActions:
             )
         current = self._center.catalog.find_version(VersionKey(key))
         call = make_config_call("roll_back_config", key, query={"version": number})
-        if current is None:
-            call = call._replace(must_be_new=True)
-        else:
-            call = require_version(call, current)
-            is_same = current.content == old.content and get_details(current.record) == get_details(
-                old.record
-            )
-            if is_same and request.http.method == "POST":
-                detail = Phrase("version %(number)s of %(key)s is already published", number=number, key=key)
-                raise Problem("conflict", detail)
         return Action(
             title=gettext("Roll back %(data_id)s to version %(number)s", data_id=key.data_id, number=number),
             effect=gettext(
                 "This content will be published as a new regular version of %(key)s, so you can undo "
                 "the rollback later. Clients in a gray release are not affected.",
                 key=format_config_key(key),
-            )
-            + (_describe_restored_details(current.record, old.record) if current is not None else ""),
+            ),
+            notices=describe_restored_details(current, old),
             button=gettext("Roll back to version %(number)s", number=number),
             fields=(_make_note_field(),),
-            make_call=lambda values: _add_note(call, values),
+            make_call=lambda values: _add_note(call.if_config_unchanged(current), values),
             check_permission=self._make_check(key),
             result=gettext(
                 "Rolled back %(data_id)s to version %(number)s.", data_id=key.data_id, number=number
@@ -149,7 +134,7 @@ class ConfigActions:
         name = gray.key.gray
         formal = self._center.catalog.find_version(VersionKey(key))
         replaced = formal.record.md5 if formal is not None else ""
-        call = make_config_call("promote_gray_config", key, path={"gray": name}, query={"md5": replaced})
+        call = make_config_call("promote_gray_config", key, path={"gray": name})
         fields = [dataclasses.replace(_make_note_field(), value=gray.record.note)]
         current = get_current_version(self._center.catalog, key)
         is_outdated = find_base_version(self._center.catalog, key, gray.record) != current
@@ -157,13 +142,9 @@ class ConfigActions:
             fields.insert(0, _make_overwrite_field())
 
         def make_call(values: FormValues) -> ApiCall:
-            if is_outdated and not values.has_flag("overwrite"):
-                detail = Phrase(
-                    "the regular version has changed since this gray release began, and promoting the "
-                    "release would undo those changes. Nothing has been published"
-                )
-                raise Problem("conflict", detail, field=IF_MATCH)
-            return _add_note(call._replace(if_match=f'"{gray.record.md5}"'), values)
+            # Without the MD5 of the content to replace, the API rejects an outdated release.
+            query = {"md5": replaced} if values.has_flag("overwrite") or not is_outdated else {}
+            return _add_note(call._replace(query=query, if_match=f'"{gray.record.md5}"'), values)
 
         return Action(
             title=gettext("Promote gray release %(name)s of %(data_id)s", name=name, data_id=key.data_id),
@@ -195,7 +176,7 @@ class ConfigActions:
                 key=format_config_key(key),
             ),
             button=gettext("Stop gray release"),
-            make_call=lambda _: require_version(call, gray),
+            make_call=lambda _: call.if_config_unchanged(gray),
             check_permission=self._make_check(key),
             result=gettext("Stopped gray release %(name)s.", name=name),
             back=make_config_url(key),
@@ -212,24 +193,14 @@ class ConfigActions:
         return key
 
     def _find_version(self, key: ConfigKey, name: str) -> StoredConfig:
-        catalog, variant = self._center.catalog, VersionKey(key, name)
-        if config := catalog.find_version(variant):
+        if config := self._center.catalog.find_version(VersionKey(key, name)):
             return config
-        # A form that is submitted twice finds nothing to act on, so say what happened to the variant.
-        history, formal = catalog.history(variant), catalog.find_record(VersionKey(key))
-        if name == FORMAL and history:
-            detail = Phrase("configuration %(key)s has already been deleted", key=key)
-        elif name == FORMAL:
-            detail = Phrase("configuration %(key)s not found", key=key)
-        elif history and formal is not None and formal.md5 == history[0].md5:
-            detail = Phrase(
-                "gray release %(name)s has ended, and its content is already published to all clients",
-                name=name,
-            )
-        elif history:
-            detail = Phrase("gray release %(name)s of %(key)s has already ended", name=name, key=key)
-        else:
-            detail = Phrase("gray release %(name)s of %(key)s not found", name=name, key=key)
+        # A form that is submitted again to another replica also finds nothing to act on.
+        if name == FORMAL:
+            raise Problem("not_found", Phrase("%(key)s has already been deleted or never existed", key=key))
+        detail = Phrase(
+            "gray release %(name)s of %(key)s has already ended or never existed", name=name, key=key
+        )
         raise Problem("not_found", detail)
 
     async def _compare(
@@ -247,20 +218,19 @@ def _add_note(call: ApiCall, values: FormValues) -> ApiCall:
     return call._replace(query={**call.query, "note": note}) if note else call
 
 
-def _describe_restored_details(current: ConfigRecord, old: ConfigRecord) -> str:
-    """Return a sentence that lists the attributes that a rollback changes, if there are any."""
+def describe_restored_details(current: StoredConfig | None, old: StoredConfig | None) -> list[Phrase]:
+    """List the attributes that a rollback or an undo changes, because a diff shows only the content."""
+    if current is None or old is None:
+        return []
 
-    def show(value: str | tuple[str, ...]) -> str:
+    def show(config: StoredConfig, name: str) -> str:
+        value = getattr(config.record, name)
         text = value if isinstance(value, str) else ", ".join(value)
         return f'"{text[:_MAX_SHOWN_CHARACTERS]}{"…" if text[_MAX_SHOWN_CHARACTERS:] else ""}"'
 
-    changes = [
-        f"{translate_code(name)}: {show(getattr(current, name))} → {show(getattr(old, name))}"
+    changes = "; ".join(
+        f"{translate_code(name)}: {show(current, name)} → {show(old, name)}"
         for name in ConfigDetails.__struct_fields__
-        if name != "encrypted_data_key" and getattr(current, name) != getattr(old, name)
-    ]
-    if not changes:
-        return ""
-    return " " + gettext(
-        "The rollback also changes these attributes: %(changes)s.", changes="; ".join(changes)
+        if name != "encrypted_data_key" and getattr(current.record, name) != getattr(old.record, name)
     )
+    return [Phrase("these attributes will also be restored: %(changes)s", changes=changes)] if changes else []

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
 
-from rollbook.errors import Problem, bad_value
+from rollbook.errors import bad_value
 from rollbook.model.identifiers import check_namespace
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.config_access import WRITE
@@ -47,22 +47,8 @@ class ConfigSelection:
             Page("GET", "/console/copy-configs", self.show_copy),
             Page("GET", "/console/export-configs", self.export_selected),
         ]
-        return [self._return_to_list_on_error(page) for page in pages]
-
-    def _return_to_list_on_error(self, page: Page) -> Page:
-        """Respond to a bad selection with the list, whose filters and selection are in the URL."""
-
-        async def handle(request: PageRequest) -> web.StreamResponse:
-            try:
-                return await page.handler(request)
-            except Problem as problem:
-                if problem.code not in {"bad_value", "not_found", "too_large"}:
-                    raise
-                response = await self._pages.show_configs(request, problem)
-                response.set_status(problem.status)
-                return response
-
-        return replace(page, handler=handle)
+        # The filters and the selection of the list are in the URL, so an error can restore them.
+        return [replace(page, show_form=self._pages.show_configs) for page in pages]
 
     async def export_selected(self, request: PageRequest) -> web.StreamResponse:
         # Without a selection, the export would contain everything that matches the filters.

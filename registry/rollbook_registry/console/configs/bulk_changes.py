@@ -1,8 +1,8 @@
 """Previews changes to many configurations, and makes the selected changes one at a time.
 
-The checkbox of each configuration carries the version that was previewed, so the registry stores nothing
-between the two requests. A configuration that has changed in the meantime is left alone, and a failure does
-not stop the remaining changes.
+The checkbox of each configuration carries the previewed version and the MD5 of the result, so the registry
+stores nothing between the two requests. A configuration that has changed in the meantime is left alone, and a
+failure does not stop the remaining changes.
 
 Browsers do not submit cleared checkboxes, so the form also carries the names of the configurations that it
 has offered. This is how the next preview tells an excluded configuration from a new one.
@@ -16,14 +16,15 @@ from rollbook.errors import Problem
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.configs.core.records import VersionKey
-from rollbook_registry.console.configs.pages import find_write_refusal, parse_config_name
+from rollbook_registry.console.configs.pages import find_write_refusal, parse_config_name, parse_version
 from rollbook_registry.incidents.undo import find_numbered_record
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Callable, Sequence
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import ConfigCatalog
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
     from rollbook_registry.console.framework.forms import FormValues
@@ -36,7 +37,6 @@ UNDO_PATH: Final = "/console/undo-configs"
 MAX_CHANGES: Final = 100
 MAX_PREVIEW_CHARACTERS: Final = 500_000
 """A preview ends when its diffs reach this size. It never shows only a part of a selectable change."""
-_CONFLICT_CODES: Final = {"conflict", "precondition_failed", "not_found"}
 
 
 class PlannedChange(NamedTuple):
@@ -46,6 +46,7 @@ class PlannedChange(NamedTuple):
         refusal: The reason why the change cannot be selected.
         warning: The reason why it is not selected by default.
         effect: A description of the outcome, if it is anything other than an ordinary update.
+        result_md5: The MD5 of the resulting content, which is empty after a deletion.
     """
 
     key: ConfigKey
@@ -56,20 +57,15 @@ class PlannedChange(NamedTuple):
     effect: Phrase | None = None
     deletes: bool = False
     notices: Sequence[Phrase] = ()
+    result_md5: str = ""
 
 
 class Outcome(NamedTuple):
-    """The result for one configuration.
-
-    Attributes:
-        written: The version that contains the change, if it succeeded.
-        is_repeated: Whether an earlier submission had already made the change.
-    """
+    """The result for one configuration. ``written`` is the version that contains a successful change."""
 
     key: ConfigKey
     failure: str | Phrase | None = None
     written: ConfigRecord | None = None
-    is_repeated: bool = False
 
 
 def list_excluded(values: FormValues, outcomes: Sequence[Outcome]) -> set[str]:
@@ -91,15 +87,9 @@ async def apply_selected(
     api: ApiCaller,
     request: PageRequest,
     values: FormValues,
-    make_call: Callable[[ConfigKey, ConfigRecord], Awaitable[ApiCall]],
-    is_applied: Callable[[ConfigKey, int], Awaitable[bool]],
+    make_call: Callable[[ConfigKey], ApiCall],
 ) -> list[Outcome]:
-    """Change each selected configuration, and return the outcomes.
-
-    ``make_call`` receives the record that was previewed. It must return an API call with a precondition on
-    that record, so that the call fails if the configuration changes in the meantime. ``is_applied`` receives
-    the number of the previewed version, and returns whether the current version is the intended result.
-    """
+    """Change each selected configuration that is still at its previewed version, and return the outcomes."""
     selected = {parse_config_name(name): name for name in values.get_flags(TAKE_PREFIX)}
     if not selected:
         raise Problem("bad_value", Phrase("nothing was published because no configurations were selected"))
@@ -108,33 +98,35 @@ async def apply_selected(
         record = center.catalog.find_record(VersionKey(key))
         if record is None or record.version != version:
             raise Problem("conflict", Phrase("it has changed since the preview"))
-        await api.call_api(request.http, await make_call(key, record), request.viewer)
+        call = make_call(key).if_config_unchanged(center.catalog.find_version(VersionKey(key)))
+        await api.call_api(request.http, call, request.viewer)
 
-    async def apply(key: ConfigKey, version: int) -> Outcome:
+    async def apply(key: ConfigKey, version: int, result_md5: str) -> ConfigRecord | None:
         await center.authorize(request.viewer, key, READ)
-        is_repeated = False
         try:
             await write(key, version)
         except Problem as problem:
-            if problem.code not in _CONFLICT_CODES:
+            if problem.code not in {"conflict", "precondition_failed", "not_found"}:
                 raise
             # The same form may have been submitted to another replica, even at the same time.
             await center.confirm_current()
-            is_repeated = await is_applied(key, version)
-            if not is_repeated:
+            if not _is_applied(center.catalog, key, version, result_md5):
                 raise
-        written = find_numbered_record(center.catalog, key, version + 1)
-        return Outcome(key, written=written, is_repeated=is_repeated)
+        return find_numbered_record(center.catalog, key, version + 1)
 
     outcomes = []
     for key, name in selected.items():
+        version, _, result_md5 = values.get_text(TAKE_PREFIX + name).partition(" ")
         try:
-            outcomes.append(await apply(key, parse_version(values.get_text(TAKE_PREFIX + name))))
+            outcomes.append(Outcome(key, written=await apply(key, parse_version(version), result_md5)))
         except Problem as problem:
             outcomes.append(Outcome(key, problem.detail_phrase))
     return outcomes
 
 
-def parse_version(text: str) -> int:
-    """Return a version number, or 0, which matches no version, if the text is not a number."""
-    return int(text[:15]) if text.isdecimal() else 0
+def _is_applied(catalog: ConfigCatalog, key: ConfigKey, version: int, result_md5: str) -> bool:
+    """Return whether the only change since the previewed version has produced the intended content."""
+    previewed, current = find_numbered_record(catalog, key, version), catalog.find_record(VersionKey(key))
+    if previewed is None or current is None:
+        return False
+    return current.version == version + 1 and current.md5 == result_md5 != previewed.md5

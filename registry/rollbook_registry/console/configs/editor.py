@@ -54,21 +54,13 @@ from rollbook_registry.console.configs.pages import (
     find_write_refusal,
     get_config_key,
     get_source_key,
+    parse_version,
 )
-from rollbook_registry.console.configs.variants_and_authors import (
-    make_variant_url,
-    name_author,
-    require_version,
-)
+from rollbook_registry.console.configs.variants_and_authors import make_variant_url, name_author
 from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.rendering import (
-    SECURITY_HEADERS,
-    make_config_url,
-    make_query_url,
-    reject_namespace_title,
-)
+from rollbook_registry.console.framework.rendering import SECURITY_HEADERS, make_config_url, make_query_url
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
 from rollbook_registry.console.text.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
 from rollbook_registry.console.text.translation import gettext
@@ -198,9 +190,7 @@ class Draft(NamedTuple):
             call = make_config_call(
                 "publish_gray_config", key, path={"gray": gray}, query=query | base | note
             )
-        if self.current is None:
-            return call._replace(text=self.content, must_be_new=True)
-        return require_version(call, self.current)._replace(text=self.content)
+        return call._replace(text=self.content).if_config_unchanged(self.current)
 
 
 class Review(NamedTuple):
@@ -275,7 +265,7 @@ class ConfigEditor:
 
     def make_pages(self) -> list[Page]:
         return [
-            Page("GET", "/console/new-config", self.name_config, checks_namespaces=True),
+            Page("GET", "/console/new-config", self.name_config, show_form=self._ask_for_name),
             Page("GET", f"{CONFIG_PATH}/edit", self.open_editor),
             Page("POST", f"{CONFIG_PATH}/edit", self.handle_draft),
         ]
@@ -283,20 +273,19 @@ class ConfigEditor:
     async def name_config(self, request: PageRequest) -> web.Response:
         """Prompt for the name of a new configuration, then redirect to the editor."""
         self._center.check_enabled()
-        data_id, group, problem = request.get_text("data_id"), request.get_text("group"), None
-        if "data_id" in request.http.query:
-            namespace = request.get_text("namespace") or DEFAULT_NAMESPACE
-            try:
-                reject_namespace_title(namespace, "namespace")
-                key = make_config_key(data_id, namespace=namespace, group=group or DEFAULT_GROUP)
-            except Problem as error:
-                problem = error
-            else:
-                return web.Response(status=303, headers={"Location": f"{make_config_url(key)}/edit"})
-        view = {"namespace": request.namespace, "group": group, "data_id": data_id, "problem": problem}
-        status = problem.status if problem is not None else web.HTTPOk.status_code
+        if "data_id" not in request.http.query:
+            return await self._ask_for_name(request)
+        key = make_config_key(
+            request.get_text("data_id"),
+            namespace=request.get_text("namespace") or DEFAULT_NAMESPACE,
+            group=request.get_text("group") or DEFAULT_GROUP,
+        )
+        return web.Response(status=303, headers={"Location": f"{make_config_url(key)}/edit"})
+
+    async def _ask_for_name(self, request: PageRequest, problem: Problem | None = None) -> web.Response:
+        view = {**request.http.query, "namespace": request.namespace, "problem": problem}
         return self._renderer.render_page(
-            "config_new.html", view, viewer=request.viewer, path=request.http.path, status=status
+            "config_new.html", view, viewer=request.viewer, path=request.http.path
         )
 
     async def open_editor(self, request: PageRequest) -> web.Response:
@@ -346,7 +335,7 @@ class ConfigEditor:
                 "clients": target.gray.removeprefix(TAG_PREFIX)
                 if is_tag
                 else ", ".join(_get_targets(current)),
-                "base": _name_version(FORMAL, base),
+                "base": f"{FORMAL} {base}",
                 "release": _name_stored_version(target.gray, current) if target.gray != FORMAL else "",
                 "original": _name_original(shown),
             }
@@ -369,7 +358,8 @@ class ConfigEditor:
             )
         versions, numbers = request.get_text("compared"), set(request.http.query.getall("take", []))
         if not numbers:
-            return _return_to_comparison(other, key, "empty")
+            query = {f"from_{name}": value for name, value in other._asdict().items()}
+            raise web.HTTPSeeOther(make_query_url(f"{make_config_url(key)}/diff", query, selected="none"))
         async with self._reviews.take_turn():
             try:
                 content = await draft_promotion(self._center, source, target, versions, numbers)
@@ -377,7 +367,7 @@ class ConfigEditor:
                 draft = await self._read_draft(request, key, promoted)
             except Problem as problem:
                 if problem.code == "conflict":
-                    return _return_to_comparison(other, key, "changed")
+                    raise
                 return await self._render(request, key, values, problem)
             review = await self._review(request, draft, promoted)
             return await self._render(request, key, promoted, review=review)
@@ -451,13 +441,8 @@ class ConfigEditor:
         back, notice = make_variant_url(key, gray), gettext("Published %(data_id)s.", data_id=key.data_id)
         if proposes:
             back, notice = f"{back}/proposal", gettext("Your proposal is waiting for review.")
-        elif draft.removed_targets:
-            notice = gettext(
-                "Published gray release %(gray)s. The clients that you removed no longer receive it.",
-                gray=gray,
-            )
         elif gray != FORMAL:
-            notice = gettext("Published gray release %(gray)s. Other clients are not affected.", gray=gray)
+            notice = gettext("Published gray release %(gray)s.", gray=gray)
         return self._sessions.redirect_with_notice(request.http, back, notice)
 
     async def _catch_up(
@@ -503,9 +488,9 @@ class ConfigEditor:
     async def _restore_seen(self, values: FormValues, variant: VersionKey) -> StoredConfig | None:
         """Return the version of a variant that the form is based on, if there is one."""
         gray, _, number = values.get_text(_name_seen_field(variant.gray)).partition(" ")
-        if gray != variant.gray or not number.isdecimal():
+        if gray != variant.gray:
             return None
-        return await self._history.restore_version(HistoryKey(*variant, int(number[:15])))
+        return await self._history.restore_version(HistoryKey(*variant, parse_version(number)))
 
     async def _merge_content(
         self, values: FormValues, variant: VersionKey, content: bytes, current: StoredConfig | None
@@ -594,7 +579,7 @@ class ConfigEditor:
         await self._authorize(request, source)
         if gray == PROPOSAL:  # A proposal has no history.
             return self._center.catalog.find_version(VersionKey(source, PROPOSAL))
-        history_key = HistoryKey(source, check_gray_name(gray, "original"), int(number[:15]))
+        history_key = HistoryKey(source, check_gray_name(gray, "original"), parse_version(number))
         return await self._history.restore_version(history_key)
 
     async def _review(self, request: PageRequest, draft: Draft, values: FormValues) -> Review:
@@ -782,12 +767,8 @@ def _get_targets(release: StoredConfig | None) -> tuple[str, ...]:
     return release.record.rule.targets if release is not None and release.record.rule is not None else ()
 
 
-def _name_version(gray: str, number: int) -> str:
-    return f"{gray} {number}"
-
-
 def _name_stored_version(gray: str, config: StoredConfig | None) -> str:
-    return _name_version(gray, config.record.version if config is not None else 0)
+    return f"{gray} {config.record.version if config is not None else 0}"
 
 
 def _name_original(config: StoredConfig | None) -> str:
@@ -806,7 +787,7 @@ def _find_changed_variant(values: FormValues, draft: Draft) -> VersionKey | None
     if gray != FORMAL:
         seen = values.get_text("release")
         if seen.partition(" ")[0] != gray:  # The user has switched to this release since opening the form.
-            seen = _name_version(gray, 0)
+            seen = _name_stored_version(gray, None)
         if seen != _name_stored_version(gray, draft.current):
             return draft.target
     return VersionKey(key) if values.get_text("base") != _name_stored_version(FORMAL, draft.formal) else None
@@ -825,10 +806,3 @@ def _merge_details(values: FormValues, base: dict[str, str], published: dict[str
         _merge_names(*(split_names(side["tags"]) for side in (base, typed, published)))
     )
     return values.replace(**merged)
-
-
-def _return_to_comparison(source: ConfigKey, key: ConfigKey, reason: str) -> web.Response:
-    query = {f"from_{name}": value for name, value in source._asdict().items()} | {"retry": reason}
-    return web.Response(
-        status=303, headers={"Location": make_query_url(f"{make_config_url(key)}/diff", query)}
-    )

@@ -169,7 +169,6 @@ class ImportView(NamedTuple):
     Attributes:
         published: The configurations that were published before a later batch failed.
         copies: Whether this is a copy from another namespace rather than an uploaded file.
-        kept_file: The uploaded file in Base64, if the form is shown again to correct the namespace.
     """
 
     namespace: str
@@ -180,7 +179,6 @@ class ImportView(NamedTuple):
     published_count: int
     copies: bool
     problem: Problem | None
-    kept_file: str
 
 
 class ConfigImport:
@@ -214,8 +212,7 @@ class ConfigImport:
                 check_namespace(namespace)
                 return await self._import_file(request, namespace, data, texts)
             except Problem as problem:
-                kept_file = _encode_embedded(data) if problem.field == "namespace" else ""
-                return await self._render(request, namespace, problem=problem, kept_file=kept_file)
+                return await self._render(request, namespace, problem=problem)
 
     async def show_copy(
         self, request: PageRequest, namespace: str, configs: Sequence[StoredConfig]
@@ -256,8 +253,8 @@ class ConfigImport:
                 problem = Problem(
                     "conflict",
                     Phrase(
-                        "nothing was published because the file or the configurations have changed since the "
-                        "preview. Review the changes again"
+                        "the file or the configurations have changed since the preview, or the form was "
+                        "submitted twice. Review the changes that remain"
                     ),
                 )
             elif not taken:
@@ -273,11 +270,6 @@ class ConfigImport:
                     return self._report_success(request, namespace, len(published), skipped)
                 await self._center.confirm_current()
                 configs = await self._compare_all(request, namespace, archive)
-            # The same form may have been submitted to another replica, even at the same time.
-            if not published and _is_already_published(archive, configs, texts):
-                address = make_query_url(CONFIGS_PATH, {"namespace": namespace})
-                notice = gettext("The selected configurations have already been published.")
-                return self._sessions.redirect_with_notice(request.http, address, notice)
         preview = await asyncio.to_thread(_make_preview, archive, configs, notes, data)
         reveal = "reveal" in texts or reveals_secrets(request)
         size = sum(c.size + (len(c.present.content) if c.present else 0) for c in preview.configs)
@@ -364,7 +356,6 @@ class ConfigImport:
         published: Sequence[ConfigKey] = (),
         copies: bool = False,
         problem: Problem | None = None,
-        kept_file: str = "",
     ) -> web.Response:
         view = ImportView(
             namespace=namespace,
@@ -375,7 +366,6 @@ class ConfigImport:
             published_count=len(published),
             copies=copies,
             problem=problem,
-            kept_file=kept_file,
         )
         return await self._renderer.render_large_page(
             "config_import.html",
@@ -385,10 +375,6 @@ class ConfigImport:
             path=CONFIGS_PATH,
             status=problem.status if problem is not None else web.HTTPOk.status_code,
         )
-
-
-def _encode_embedded(data: bytes) -> str:
-    return base64.b64encode(data).decode() if len(data) <= MAX_EMBEDDED_BYTES else ""
 
 
 def _decode_embedded(text: bytes) -> bytes:
@@ -419,16 +405,6 @@ def _find_taken(configs: list[ImportedConfig], texts: dict[str, str]) -> list[Im
     return taken + unlisted if TAKE_UNLISTED in texts else taken
 
 
-def _is_already_published(
-    archive: ConfigArchive, configs: list[ImportedConfig], texts: dict[str, str]
-) -> bool:
-    """Return whether none of the selected configurations is among ``configs``, which still differ."""
-    if TAKE_UNLISTED in texts and any(not (config.refusal or config.is_outdated) for config in configs):
-        return False
-    selected = {config.name for config in archive.configs if f"{TAKE_PREFIX}{config.name}" in texts}
-    return bool(selected) and selected.isdisjoint(config.name for config in configs)
-
-
 def _make_preview(
     archive: ConfigArchive, configs: list[ImportedConfig], notes: Sequence[Phrase], data: bytes
 ) -> ImportPreview:
@@ -446,7 +422,7 @@ def _make_preview(
         skipped_count=len(archive.losses + archive.documents) + len(refused),
         notes=[*notes, *sorted(archive.notes)],
         digest=_compute_digest(configs),
-        embedded_file=_encode_embedded(data),
+        embedded_file=base64.b64encode(data).decode() if len(data) <= MAX_EMBEDDED_BYTES else "",
     )
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
-from urllib.parse import quote
+from urllib.parse import quote, quote_plus
 
 from aiohttp import web
 
@@ -31,7 +32,6 @@ from rollbook_registry.configs.core.search import ConfigFilter, make_name_patter
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.key_comparison import MAX_DIFFERENCES, KeyComparison, compare_keys
-from rollbook_registry.console.configs.selection import read_selected_names, shorten_name
 from rollbook_registry.console.configs.variants_and_authors import name_author
 from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.page_types import Page
@@ -40,7 +40,6 @@ from rollbook_registry.console.framework.rendering import (
     format_config_key,
     format_namespace,
     make_config_url,
-    reject_namespace_title,
 )
 from rollbook_registry.console.text.line_changes import mark_values
 from rollbook_registry.console.text.translation import gettext
@@ -71,6 +70,9 @@ CONFIGS_PATH: Final = "/console/configs"
 CONFIG_PATH: Final = f"{CONFIGS_PATH}/{{namespace}}/{{group}}/{{data_id}}"
 
 CONFIGS_PER_PAGE: Final = 40
+_DIFF_FIELDS: Final = ("from", "to", "from_namespace", "from_group", "from_data_id")
+_MAX_ENCODED_NAME_LENGTH: Final = 100
+_MAX_VERSION_DIGITS: Final = 15
 """Kept below `MAX_WRITES` so that a full page can be deleted in one transaction."""
 
 ROWS_PER_PAGE: Final = 100
@@ -156,10 +158,7 @@ class ConfigView(NamedTuple):
 
 
 class DiffView(NamedTuple):
-    """The data for a diff. ``other`` is the configuration on the old side, which is often ``key`` itself.
-
-    ``retry`` is the reason why the editor has returned a selection of differences.
-    """
+    """The data for a diff. ``other`` is the configuration on the old side, which is often ``key`` itself."""
 
     other: ConfigKey
     key: ConfigKey
@@ -171,7 +170,6 @@ class DiffView(NamedTuple):
     can_promote: bool
     is_promotion: bool
     problem: Problem | None = None
-    retry: str = ""
 
 
 class NamespaceComparison(NamedTuple):
@@ -229,7 +227,7 @@ class ConfigPages:
             Page("GET", f"{CONFIGS_PATH}/export", self.export_configs),
             Page("GET", CONFIG_PATH, self.show_config),
             Page("GET", f"{CONFIG_PATH}/text", self.send_text),
-            Page("GET", f"{CONFIG_PATH}/diff", self.show_diff, checks_namespaces=True),
+            Page("GET", f"{CONFIG_PATH}/diff", self.show_diff, show_form=self._show_diff_form),
         ]
 
     async def _find_configs(
@@ -393,30 +391,12 @@ class ConfigPages:
 
     async def show_diff(self, request: PageRequest) -> web.Response:
         key = get_config_key(request)
-        names = ("from", "to", "from_namespace", "from_group", "from_data_id")
-        query = {name: text for name in names if (text := request.get_text(name))}
+        query = {name: text for name in _DIFF_FIELDS if (text := request.get_text(name))}
+        other = get_source_key(request, key)
         await self._authorize_reader(request, key)
+        await self._center.authorize_reader(request.viewer, other)
         async with self._diffs.take_turn():
-            try:
-                reject_namespace_title(request.get_text("from_namespace"), "from_namespace")
-                other = get_source_key(request, key)
-                await self._center.authorize_reader(request.viewer, other)
-                old, new = await self._versions.find_sides(
-                    other, query.get("from", ""), key, query.get("to", "")
-                )
-            except Problem as problem:
-                if problem.code not in {"bad_value", "not_found"}:
-                    raise
-                view = DiffView(
-                    key, key, "", "", [], query, None, can_promote=False, is_promotion=False, problem=problem
-                )
-                return self._renderer.render_page(
-                    "config_diff.html",
-                    view,
-                    viewer=request.viewer,
-                    path=request.http.path,
-                    status=problem.status,
-                )
+            old, new = await self._versions.find_sides(other, query.get("from", ""), key, query.get("to", ""))
             are_current = "from" not in query and "to" not in query
             is_promotion = are_current and other != key
             before, after = (new, old) if is_promotion else (old, new)  # show what the target would get
@@ -426,20 +406,18 @@ class ConfigPages:
                 keys = await compare_keys(self._center, old, new, limit=MAX_DIFFERENCES, reveal=reveal)
             sides = _name_side(old, other != key), _name_side(new, other != key)
             can_promote = are_current and _can_change(self._center, request, key, PROPOSE)
-            view = DiffView(
-                other,
-                key,
-                *sides,
-                lines,
-                query,
-                keys,
-                can_promote,
-                is_promotion,
-                retry=request.get_text("retry"),
-            )
+            view = DiffView(other, key, *sides, lines, query, keys, can_promote, is_promotion)
+            if request.get_text("selected") == "none":  # The editor has returned an empty selection.
+                view = view._replace(problem=Problem("bad_value", Phrase("select at least one difference")))
             return await self._renderer.render_large_page(
                 "config_diff.html", view, diff=lines, viewer=request.viewer, path=request.http.path
             )
+
+    async def _show_diff_form(self, request: PageRequest, problem: Problem) -> web.Response:
+        key = get_config_key(request)
+        query = {name: text for name in _DIFF_FIELDS if (text := request.get_text(name))}
+        view = DiffView(key, key, "", "", [], query, None, can_promote=False, is_promotion=False)
+        return self._render(request, "config_diff.html", view._replace(problem=problem))
 
     async def compare_namespaces(self, request: PageRequest) -> web.Response:
         self._center.check_enabled()
@@ -589,14 +567,29 @@ def _name_side(config: StoredConfig, with_key: bool) -> str:  # noqa: FBT001
     return gettext("%(name)s of %(key)s", name=name, key=format_config_key(key)) if with_key else name
 
 
+def shorten_name(key: ConfigKey) -> str:
+    """Return the value of a checkbox. A long name is hashed, so that a page of names fits in a URL."""
+    name = str(key)
+    if len(quote_plus(name)) <= _MAX_ENCODED_NAME_LENGTH:
+        return name
+    return hashlib.sha256(name.encode()).hexdigest()[:32]
+
+
 async def find_selected(center: ConfigCenter, request: PageRequest) -> list[StoredConfig]:
-    """Return the configurations named by the ``config`` parameters (``NAMESPACE/GROUP/DATAID``)."""
+    """Return the configurations named by the ``config`` parameters (see `shorten_name`)."""
     center.check_enabled()
-    keys = [parse_config_name(name) for name in await read_selected_names(center, request)]
-    # Wait only once, so that all configurations come from the same state of the catalog.
+    values = dict.fromkeys(request.http.query.getall("config", []))
+    keys = {value: parse_config_name(value) for value in values if "/" in value}
     await center.confirm_current()
+    if len(keys) < len(values):
+        async for key in paced(center.catalog.list_keys()):
+            if shorten_name(key) in values and center.access.can_read(request.viewer, key):
+                keys[shorten_name(key)] = key
+    if len(keys) < len(values):
+        raise Problem("not_found", Phrase("a selected configuration has already been deleted"))
+    # This loop does not wait, so all configurations come from the same state of the catalog.
     found = []
-    for key in keys:
+    for key in dict.fromkeys(keys[value] for value in values):
         center.access.check_access(request.viewer, key, READ)
         config = center.catalog.find_version(VersionKey(key))
         if config is None:
@@ -611,3 +604,8 @@ def parse_config_name(name: str) -> ConfigKey:
     namespace, _, rest = name.partition("/")
     group, _, data_id = rest.partition("/")
     return make_config_key(data_id, namespace=namespace, group=group)
+
+
+def parse_version(text: str) -> int:
+    """Return a version number, or 0, which matches no version, if the text is not a valid number."""
+    return int(text) if text.isdecimal() and len(text) <= _MAX_VERSION_DIGITS else 0

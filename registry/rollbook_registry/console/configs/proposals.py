@@ -94,12 +94,7 @@ class ProposalPages:
             etag = f'"{values.get_text("etag")}"'
             await self._api.call_api(request.http, call._replace(if_match=etag), request.viewer)
         except Problem as problem:
-            formal = (
-                self._center.catalog.find_record(VersionKey(key)) if problem.code == "not_found" else None
-            )
-            if formal is None or formal.is_deleted or formal.md5 != values.get_text("md5"):
-                return await self.show_proposal(request, problem)
-            notice = gettext("The proposal for %(data_id)s is already published.", data_id=key.data_id)
+            return await self.show_proposal(request, problem)
         back = make_config_url(key) if self._center.catalog.list_records(key) else CONFIGS_PATH
         return self._sessions.redirect_with_notice(request.http, back, notice)
 

@@ -13,11 +13,10 @@ from rollbook.model.configs import compute_md5
 from rollbook.phrases import Phrase
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.text_replacement import Replacement
-from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
+from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
-from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.bulk_changes import (
     MAX_CHANGES,
@@ -46,7 +45,6 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
     from rollbook_registry.console.framework.page_types import PageRequest
     from rollbook_registry.console.framework.rendering import Renderer
@@ -87,7 +85,6 @@ class ConfigReplacement:
         self._renderer = renderer
         self._sessions = sessions
         self._api = api
-        self._history = HistoryReader(center.catalog)
         self._queue = RequestQueue("replacements")
 
     def make_pages(self) -> list[Page]:
@@ -120,10 +117,7 @@ class ConfigReplacement:
                 # If a string was edited after the preview, the new preview is shown instead.
                 if values.get_text("step") == "publish" and values.get_text("reviewed") == digest:
                     make_call = partial(self._make_call, replacement, check_note(values.get_text("note")))
-                    is_applied = partial(self._is_applied, replacement)
-                    outcomes = await apply_selected(
-                        self._center, self._api, request, values, make_call, is_applied
-                    )
+                    outcomes = await apply_selected(self._center, self._api, request, values, make_call)
                     view = view._replace(outcomes=outcomes, undo_url=_make_undo_url(outcomes))
             except Problem as problem:
                 view = view._replace(problem=problem)
@@ -133,20 +127,11 @@ class ConfigReplacement:
                 view = await self._add_preview(request, view._replace(digest=digest), replacement)
             return await self._render(request, view)
 
-    async def _make_call(
-        self, replacement: Replacement, note: str, key: ConfigKey, record: ConfigRecord
-    ) -> ApiCall:
+    def _make_call(self, replacement: Replacement, note: str, key: ConfigKey) -> ApiCall:
         config = self._center.catalog.find_version(VersionKey(key))
         call = make_config_call("publish_config", key, query={"note": note} if note else {})
         content = replacement.apply(config.content if config is not None else b"")
-        return call._replace(text=content, if_match=f'"{record.md5}"')
-
-    async def _is_applied(self, replacement: Replacement, key: ConfigKey, version: int) -> bool:
-        previewed = await self._history.restore_version(HistoryKey(key, FORMAL, version))
-        current = self._center.catalog.find_record(VersionKey(key))
-        if previewed is None or current is None or current.version == version:
-            return False
-        return current.md5 == compute_md5(replacement.apply(previewed.content))
+        return call._replace(text=content)
 
     async def _add_preview(
         self, request: PageRequest, view: ReplaceView, replacement: Replacement
@@ -155,9 +140,6 @@ class ConfigReplacement:
         published = {outcome.key for outcome in view.outcomes if not outcome.failure}
         found = await self._center.search_configs(wanted, request.viewer)
         found = [c for c in found if not c.record.encrypted_data_key and c.key.config not in published]
-        if view.outcomes:
-            # Make room for the configurations that did not fit in the previous preview.
-            found.sort(key=lambda c: str(c.key.config) in view.excluded)
         # Configurations that cannot be changed come last, so that they cannot crowd out the others.
         refusals = {c.key: explain_refusal(self._center, request, c.key.config) for c in found[:2000]}
         changes, size = [], 0
@@ -222,4 +204,5 @@ def _preview(
         lines=[line for line in lines if line.tone in {"added", "removed"}],
         warning=replacement.find_warning(config.content, content, config_type),
         notices=replacement.list_notices(config.content, content, config_type),
+        result_md5=compute_md5(content),
     )

@@ -1,4 +1,4 @@
-"""Refers to the variants of a configuration in links and API calls, and names the authors of its versions."""
+"""Links to the variants of a configuration, and names the authors of its versions."""
 
 from __future__ import annotations
 
@@ -12,18 +12,11 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.console.framework.api_calls import ApiCall
 
 
 def make_variant_url(key: ConfigKey, gray: str) -> str:
     return make_query_url(make_config_url(key), {"variant": "" if gray == FORMAL else gray})
-
-
-def require_version(call: ApiCall, config: StoredConfig) -> ApiCall:
-    """Return a call that fails if the content, attributes, or recipients of a variant have changed."""
-    return call._replace(if_match=f'"{config.record.md5}"', if_version=config.record.version)
 
 
 def name_author(center: ConfigCenter, record: ConfigRecord, viewer: ClientIdentity) -> str:

@@ -70,6 +70,7 @@ class Action:
             ``compute_version(None)`` while the form is open, the form refuses to recreate the record.
         deletion: The path of the page that deletes the same record, if there is one.
         difference: A diff of the content that the action changes.
+        notices: Warnings about changes that the diff does not show.
         instances: The instances to list on the form, if the action changes several.
         namespaces: The affected namespaces, if the path does not name one.
         check_new: Raises a `Problem` if the name in a form that creates a record is already taken.
@@ -86,6 +87,7 @@ class Action:
     back: str | Callable[[FormValues], str]
     fields: tuple[FormField, ...] = ()
     version: str = ""
+    notices: Sequence[Phrase] = ()
     deletion: str = ""
     difference: Sequence[DiffLine] = ()
     instances: Sequence[EntryRef] = ()
@@ -171,11 +173,8 @@ class ActionPages:
         # row or correcting a value would hide a concurrent change.
         is_outdated = problem is not None and problem.field in _OUTDATED
         conflicts: dict[str, str] = {}
-        if (
-            is_outdated
-            and values.get_text(VERSION_FIELD) != action.version
-            and not _is_deleted(values, action)
-        ):
+        has_changed = values.get_text(VERSION_FIELD) != action.version
+        if is_outdated and has_changed and not _is_deleted(values, action):
             values, conflicts = _merge_edits(action, values)
         view = ActionView(
             action=action,

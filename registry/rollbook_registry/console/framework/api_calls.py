@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.declarations.route_types import Route
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.core.catalog import StoredConfig
 
 PASSWORD_PLACEHOLDER: Final = "\N{BULLET}password\N{BULLET}"  # noqa: S105  # not a real password
 """Replaced with ``$PASSWORD`` in ``curl`` commands, so that a page never displays a password."""
@@ -69,6 +70,12 @@ class ApiCall(NamedTuple):
         if record is None:
             return self._replace(must_be_new=True)
         return self._replace(if_match=compute_etag(record))
+
+    def if_config_unchanged(self, config: StoredConfig | None) -> ApiCall:
+        """Like `if_unchanged`, for the content, attributes, and recipients of a configuration's variant."""
+        if config is None:
+            return self._replace(must_be_new=True)
+        return self._replace(if_match=f'"{config.record.md5}"', if_version=config.record.version)
 
     def make_conditions(self) -> dict[str, str]:
         """Return the precondition headers that guard against concurrent changes."""

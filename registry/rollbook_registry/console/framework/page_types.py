@@ -15,6 +15,7 @@ from rollbook.errors import bad_value
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
+    from rollbook.errors import Problem
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.model.service_filter import ServiceFilter
 
@@ -69,14 +70,14 @@ class Page:
     Attributes:
         path: The path pattern, which may contain parameters, as in ``/console/services/{service}``.
         open_to_all: Whether the page is available without logging in, even if reads require a login.
-        checks_namespaces: Whether the handler itself rejects a namespace's title in the query.
+        show_form: Renders the form that leads to this page, if the page rejects what was entered there.
     """
 
     method: str
     path: str
     handler: Callable[[PageRequest], Awaitable[web.StreamResponse]]
     open_to_all: bool = False
-    checks_namespaces: bool = False
+    show_form: Callable[[PageRequest, Problem], Awaitable[web.Response]] | None = None
 
     @cached_property
     def _pattern(self) -> re.Pattern[str]:

@@ -25,6 +25,16 @@ document.addEventListener("click", async (event) => {
   setTimeout(() => (button.textContent = button.dataset.copy), COPIED_MS);
 });
 
+for (const button of document.querySelectorAll("[data-select]")) {
+  button.parentElement.hidden = false;
+  button.addEventListener("click", () => {
+    for (const field of button.form.elements) {
+      if (field.type === "checkbox" && !field.disabled) field.checked = button.dataset.select === "all";
+    }
+    button.form.dispatchEvent(new Event("change", { bubbles: true }));
+  });
+}
+
 // The undo button states how many of the selected configurations it will delete.
 const undo = document.getElementById("undo");
 function labelUndoButton() {

@@ -56,8 +56,14 @@ async def test_sdk_follows_the_split_until_it_is_cleared(rollbook, registry):
         await until(lambda before=before: orders.view.balancing != before)
         assert [orders.pick().port for _ in range(600)].count(3) == pytest.approx(expected, rel=0.15)
         assert orders.where(selector="version=v2").pick().port == 3
-    assert (await registry.problem("GET", SETTINGS))["code"] == "not_found"
     assert "no traffic split" in (await rollbook("split", "orders", "--clear")).stdout
+
+
+async def test_clearing_a_split_keeps_a_service_without_instances(cli, registry):
+    await registry.request("PUT", SETTINGS, json={})
+    for arguments in (("version=v2", "5%"), ("--clear",)):
+        await cli("--at", registry.url, "split", "orders", *arguments)
+    assert (await registry.request("GET", SETTINGS))[:2] == (200, {})
 
 
 async def test_sdk_does_not_pick_an_instance_cluster_that_is_at_zero_percent(rollbook, registry):

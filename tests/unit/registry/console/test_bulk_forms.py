@@ -114,7 +114,7 @@ async def test_a_replacement_that_reaches_two_replicas_is_reported_as_done(repli
         await preview_replacement(ann)
     pages = await asyncio.gather(*(ann.submit(REPLACE, step="publish") for ann in (first, second)))
     for page in pages:
-        assert "Changed 3 of 3" in page or "These changes have already been made." in page
+        assert "Changed 3 of 3" in page
         assert find_undo_link(page)
     record = find(registry, "a").record
     assert (record.version, record.description, record.tags) == (2, "Cache", ("x", "y"))
@@ -164,8 +164,8 @@ async def test_a_repeated_undo_is_reported_as_done(replicas):
     await preview_undo(registry, first)
     await second.open(UNDO)
     assert "Changed 4 of 4" in await first.submit()
-    assert "These changes have already been made." in await second.submit()
-    assert "it has already been undone" in await first.open(UNDO)
+    assert "Changed 4 of 4" in await second.submit()
+    assert "it has changed again since" in await first.open(UNDO)
 
 
 async def test_an_import_keeps_its_exclusions_after_a_conflict_or_an_error(registry, ann):
@@ -183,7 +183,7 @@ async def test_a_repeated_import_is_reported_as_done(replicas):
     registry, first, second = replicas
     for ann in (first, second):
         await preview_import(ann)
-    for ann, message in ((first, "Published 2 configurations"), (second, "have already been published")):
+    for ann, message in ((first, "Published 2 configurations"), (second, "or the form was submitted twice")):
         fields = ann.form(IMPORT)
         del fields["take.DEFAULT_GROUP/b"]
         await send_import(ann, fields)
@@ -191,11 +191,16 @@ async def test_a_repeated_import_is_reported_as_done(replicas):
     assert find(registry, "a").record.tags == ("x", "y")
 
 
-async def test_an_import_keeps_the_file_if_the_namespace_is_invalid(ann):
+async def test_an_invalid_namespace_returns_to_the_import_form(ann):
     await preview_import(ann, "no good")
     assert (ann.status, ann.form()["namespace"]) == (400, "no good")
-    await send_import(ann, ann.form() | {"namespace": "good"})
-    assert list_selected(ann.form(IMPORT)) == "abc"
+
+
+async def test_another_change_is_not_mistaken_for_a_repetition(registry, ann):
+    await preview_replacement(ann)
+    await put(registry, "a", "host: theirs\n")
+    await put(registry, "b", "host: old\n", "description=Theirs")
+    assert "Changed 1 of 3" in await ann.submit(REPLACE, step="publish")
 
 
 async def test_a_data_key_is_copied_and_its_removal_is_previewed(registry, ann):

@@ -74,8 +74,8 @@ async def test_an_outdated_gray_release_is_promoted_only_after_a_confirmation(an
     await send("PUT", BETA, DRAFT)
     await ann.open(f"{APP}/gray/beta/promote")
     await send("PUT", "", FIX)
-    for _ in range(2):
-        assert "would undo those changes" in await ann.submit()
+    for message in ("Promote anyway, and undo those changes", "would undo those changes"):
+        assert message in await ann.submit()
         assert (ann.status, read()[0]) == (409, FIX)
     assert "Promoted gray release" in await ann.submit(overwrite="yes")
     assert read()[0] == DRAFT
@@ -232,9 +232,9 @@ async def test_the_editor_never_drops_a_data_key(ann, send, read):
         ("/edit", {"text": MERGED, "tags": "c"}, "publish", "already published"),
         ("/edit", {"text": MERGED, "to": "tag", "clients": "blue"}, "publish", "already published"),
         ("/edit?to=beta", {"text": MERGED, "clients": "10.0.0.2"}, "publish", "already published"),
-        ("/proposal", None, "publish", "already published"),
-        ("/history/1", None, "", "already published"),
-        ("/gray/beta/promote", None, "", "already published"),
+        ("/proposal", None, "publish", "has no pending proposal"),
+        ("/history/1", None, "", "or the form was submitted twice"),
+        ("/gray/beta/promote", None, "", "has already ended"),
         ("/gray/beta/end", None, "", "has already ended"),
         ("/delete", None, "", "has already been deleted"),
     ],
@@ -251,6 +251,7 @@ async def test_a_repetition_on_another_replica_reports_the_result(
     form = ann.text, ann.path
     await ann.submit(step=step)
     assert ann.status == 200
+    await registries[1].server.configs.confirm_current()
     ann.url, (ann.text, ann.path) = registries[1].url, form
     assert message in await ann.submit(step=step)
     assert "Nothing" not in ann.text

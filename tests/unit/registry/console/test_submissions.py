@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import io
 import re
 import zipfile
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -14,8 +16,9 @@ from tests.support.registry.logins import SECRET, start_with_users
 
 from rollbook.errors import Problem
 from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook_registry import console
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.console.framework import submissions
+from rollbook_registry.console.framework import drafts, submissions
 
 NEW_NAMESPACE = "/console/new-namespace"
 IMPORT = "/console/import-configs"
@@ -172,6 +175,22 @@ async def test_draft_asks_for_passwords_again(root, path):
     assert await post(root, path, fields | dict.fromkeys(passwords, "typed secret")) == 403
     assert "typed secret" not in root.text
     assert re.findall(r'<input type="password"[^>]* name="([^"]+)"', root.text) == passwords
+
+
+def test_drafts_know_the_name_of_every_password_input():
+    """A draft's page would show the value of a password input whose name is not listed."""
+    directory, names = Path(console.__file__).parent, set()
+    for path in directory.rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            options = {option.arg: ast.unparse(option.value) for option in getattr(node, "keywords", [])}
+            if "password" in options.get("kind", ""):
+                names.add(options["name"].strip("'"))
+    for path in directory.rglob("*.html"):
+        # The first two templates take their names from the code, and a login never becomes a draft.
+        if path.name not in {"action.html", "draft.html", "login.html"}:
+            for tag in re.findall(r'<input[^>]*type="password"[^>]*>', path.read_text()):
+                names.add(re.search(r' name="([^"]+)"', tag)[1])
+    assert names == set(drafts._PASSWORD_FIELDS)
 
 
 @pytest.mark.parametrize(
