@@ -283,6 +283,29 @@ async def test_a_colleagues_change_is_not_undone(site, form, call):
         assert not response.ok or await site.list_warnings()
 
 
+async def test_going_back_does_not_restore_values_that_a_colleague_has_changed(site):
+    await site.change(("PUT", "/services/orders/settings", {"metadata": {"a": "1"}}))
+    await site.visit(f"{inventory.SERVICE}/settings")
+    await site.page.get_by_label("Metadata").fill("a=2")
+    await site.press("Save")
+    await site.change(("PUT", "/services/orders/settings", {"metadata": {"a": "2", "owner": "payments"}}))
+    await site.page.go_back()
+    assert await site.page.get_by_label("Metadata").input_value() == "a=2\nowner=payments"
+
+
+async def test_going_back_from_a_review_keeps_the_draft_and_its_base(site):
+    await site.change(publish("a.yml", text="a: 1\nb: 1\nc: 1\n"))
+    await site.visit(f"{inventory.CONFIG}/edit")
+    content = site.page.get_by_label("Content", exact=True)
+    await content.fill("a: 2\nb: 1\nc: 1\n")
+    await site.press("Review")
+    await site.change(publish("a.yml", text="a: 1\nb: 1\nc: 3\n"))
+    await site.page.go_back()
+    assert await content.input_value() == "a: 2\nb: 1\nc: 1\n"
+    await site.press("Review")
+    assert await content.input_value() == "a: 2\nb: 1\nc: 3\n"
+
+
 @for_forms(lambda form: form.compatible)
 async def test_a_colleagues_change_to_another_field_is_merged(site, form):
     await site.open(form)

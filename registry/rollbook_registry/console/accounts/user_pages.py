@@ -212,6 +212,7 @@ class UserPages:
 
     async def open_deletion(self, request: PageRequest) -> Action:
         name = check_username(request.path["username"])
+        self._users.check_can_manage_users(request.viewer)
         return Action(
             title=gettext("Delete user %(name)s", name=name),
             effect=gettext(
@@ -221,6 +222,7 @@ class UserPages:
             ),
             button=gettext("Delete user"),
             make_call=lambda _: ApiCall("delete_user", {"username": name}),
+            version=compute_version((self._users.is_administrator(name), self._find_roles(name))),
             check_permission=self._users.check_can_manage_users,
             result=gettext("User %(name)s deleted.", name=name),
             back=USERS_PATH,

@@ -479,8 +479,9 @@ class ConfigEditor:
             targets = _merge_names(_get_targets(base), _get_addresses(values), _get_targets(current))
             values = _replace_addresses(values, targets)
         detail = Phrase(
-            "this configuration %(what)s while you were editing it. Nothing has been published. Your draft "
-            "below includes any new content, and the diff shows what publishing it would change",
+            "%(subject)s %(what)s while you were editing it. Nothing has been published. Your draft below "
+            "includes its new content, if any, and the diff shows what publishing the draft would change",
+            subject=Phrase("this configuration") if gray == FORMAL else Phrase("this gray release"),
             what=what,
         )
         return Problem("conflict", detail), values

@@ -206,7 +206,7 @@ class InstanceActions:
             effect=effect,
             button=gettext("Take offline") if offline else gettext("Bring online"),
             instances=refs,
-            version=compute_version(refs),
+            version=compute_version([(each, self._get_offline_state(each)) for each in refs]),
             holds_back_traffic=offline,
             fields=(_make_reason_field(),) if offline else (),
             make_call=make_calls,

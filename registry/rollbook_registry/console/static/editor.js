@@ -31,6 +31,23 @@ function showNumbers() {
 
 const scrollNumbers = () => (numbers.scrollTop = text.scrollTop);
 
+// --- returning with the Back button --------------------------------------------------------------------
+// The page is loaded again, so the history entry keeps the draft. The hidden fields are part of it, because
+// they name the version that the draft is based on.
+
+const draftFields = [...text.form.elements].filter((field) => field.matches("[name]:not(button, [name=form_token])"));
+
+text.form.addEventListener("submit", () => {
+  const draft = draftFields.map((field) => [field.name, field.type === "checkbox" ? field.checked : field.value]);
+  history.replaceState({ draft: Object.fromEntries(draft) }, "");
+});
+
+if (history.state?.draft && performance.getEntriesByType("navigation")[0].type === "back_forward") {
+  for (const field of draftFields.filter(({ name }) => name in history.state.draft)) {
+    field[field.type === "checkbox" ? "checked" : "value"] = history.state.draft[field.name];
+  }
+}
+
 // --- highlighting --------------------------------------------------------------------------------------
 // The registry highlights the draft, and the result is shown behind the text area, whose own text becomes
 // transparent. The text area remains the only source of the submitted content.
