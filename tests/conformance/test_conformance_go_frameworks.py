@@ -85,10 +85,11 @@ async def test_no_client_keeps_the_last_instance_after_it_is_taken_offline(
     await run(registry, "offline", service, "10.20.30.40:8080")
     # Higress, Kratos, and go-zero use every host that a subscription reports, even if it is disabled.
     seen = await caller.sees(service, lambda seen: all(host["port"] != 8080 for host in seen.hosts))
-    expected = [("127.0.0.1", 1, False)] if kind in {*GO, "python", "node"} else []
+    expected = [("127.0.0.1", 1, kind in GO)] if kind in {*GO, "python", "node"} else []
     assert [(host["ip"], host["port"], host["enabled"]) for host in seen.hosts] == expected
     if expected:
-        assert await caller.select(service) == []
+        # Kitex keeps its old list if the SDK selects nothing.
+        assert await select_ports(caller, service) == ([1] if kind in GO else [])
 
     await run(registry, "online", service, "10.20.30.40:8080")
     await caller.sees_ports(service, 8080)

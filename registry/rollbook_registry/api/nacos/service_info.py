@@ -22,11 +22,11 @@ from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_A
 from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT
 from rollbook.model.protect_threshold import reaches_threshold
 from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
-from rollbook_common.nacos.messages import GO_USER_AGENT, PYTHON_USER_AGENT
 from rollbook_common.nacos.split_weights import SplitWeights, pad_dubbo_timestamp
 from rollbook_common.nacos_client.copy_marks import is_native
 from rollbook_common.program.pausable_computations import finish_steps, split_into_steps
 from rollbook_registry.api.nacos import service_names
+from rollbook_registry.api.nacos.client_kinds import Placeholder
 from rollbook_registry.api.nacos.instance_normalization import (
     ID_GENERATOR_KEY,
     client_spelled_ip,
@@ -52,9 +52,11 @@ if TYPE_CHECKING:
 CACHE_MILLIS: Final = 10_000
 """How often Nacos 1.x clients poll for an instance list, in milliseconds."""
 
-GRPC_IGNORES_EMPTY: Final = (GO_USER_AGENT, PYTHON_USER_AGENT)
-HTTP_IGNORES_EMPTY: Final = (GO_USER_AGENT, "Nacos-Java-Client:v1.0.0")
-"""The user agents of the clients that ignore an empty list. The Node.js client claims to be Java 1.0.0."""
+_PLACEHOLDER_KEYS: Final = ("kind", "version")
+"""The metadata that a placeholder keeps, without which Kratos would discard it and keep its old list.
+
+Other keys can contain the real port, which dubbo-go and go-zero would then dial on the loopback address.
+"""
 
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -114,7 +116,7 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     # Bridges receive every instance, because a bridge would treat an omitted copy as lost.
     is_for_bridge: bool = False
     is_for_spring: bool = False  # see `spring_splits`
-    ignores_empty: bool = False
+    placeholder: Placeholder = Placeholder.NONE
 
     def select_instances(self, instances: Iterable[Instance]) -> list[Instance]:
         clusters, healthy_only = service_names.parse_cluster_filter(self.clusters), self.healthy_only
@@ -136,15 +138,25 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
         """Return a list that makes a client forget the offline instances, with an entry for each cluster.
 
         The instances themselves cannot be listed as disabled, because Higress, Kratos, and go-zero call every
-        entry. A placeholder has an address that refuses connections instead. It keeps the metadata, without
-        which Kratos would discard it and keep its old list.
+        entry. A placeholder has an address that refuses connections instead.
         """
+        if self.placeholder is Placeholder.NONE:
+            return []
+        is_enabled = self.placeholder is Placeholder.ENABLED
         offline = {i.cluster: i for i in instances if not i.enabled}.values()
         selected = self.select_instances(
             msgspec.structs.replace(i, enabled=True, healthy=True) for i in offline
         )
         return [
-            msgspec.structs.replace(i, ip="127.0.0.1", port=1, enabled=False, healthy=False, weight=0.0)
+            msgspec.structs.replace(
+                i,
+                ip="127.0.0.1",
+                port=1,
+                enabled=is_enabled,
+                healthy=is_enabled,
+                weight=1.0 if is_enabled else 0.0,
+                metadata={name: i.metadata[name] for name in _PLACEHOLDER_KEYS if name in i.metadata},
+            )
             for i in selected
         ]
 
@@ -168,7 +180,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
             return []
         own = service.private.list_on_machine(machine)
         serving = [i for i in query.select_instances(own) if i.healthy and i.weight and i.port != NO_PORT]
-        if own and not serving and query.ignores_empty and not service.instances:
+        if own and not serving and not service.instances:
             serving = query.make_placeholders(own)
         return self._build_hosts(key, serving, protected=False)
 
@@ -201,7 +213,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     def build_service_info(self, key: ServiceKey, query: ServiceInfoQuery) -> ServiceInfo:
         """Build the instance list of a service. An unknown service has an empty list."""
         shown, protected = self.select_shown(key, query)
-        if query.ignores_empty and not shown and (service := self._registry.catalog.get_service(key)):
+        if not shown and (service := self._registry.catalog.get_service(key)):
             shown = query.make_placeholders(service.instances.values())
         return self._wrap_hosts(
             key, query, self._build_hosts(key, shown, protected=protected), protected=protected
@@ -228,7 +240,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
             yield from (b"" for _ in self._omit_unready(key, shown))
         if settings.balancing.split:
             yield from (b"" for _ in _apply_split(shown, instances, query, settings, protected=protected))
-        if query.ignores_empty and not shown:
+        if not shown:
             shown = query.make_placeholders(instances)
         info = msgspec.structs.replace(info, reach_protection_threshold=protected)
         yield from insert_instances(

@@ -22,6 +22,7 @@ from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, MAY
 from rollbook_common.nacos.messages import GO_USER_AGENT
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_registry.api.nacos import service_names
+from rollbook_registry.api.nacos.client_kinds import Placeholder
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery, digest_encoded_list
 from rollbook_registry.api.serving.list_cache import LARGE_LIST_INSTANCES
@@ -52,7 +53,6 @@ MAX_ACK_BYTES: Final = 1024
 MAX_CLIENT_NAME_LENGTH: Final = 256
 
 _SPRING_FEED: Final = "#spring"
-_NONEMPTY_FEED: Final = "#nonempty"
 """Suffixes for the cluster filter that identifies a feed, so that these callers receive separate packets."""
 
 _MACHINE_SEPARATOR: Final = "#@"
@@ -99,7 +99,7 @@ _decode_ack_packet: Final = msgspec.json.Decoder(_AckPacket).decode
 
 
 def _format_feed(query: ServiceInfoQuery, machine: Machine | None) -> str:
-    feed = query.clusters + _SPRING_FEED * query.is_for_spring + _NONEMPTY_FEED * query.ignores_empty
+    feed = query.clusters + _SPRING_FEED * query.is_for_spring + f"#{query.placeholder}"
     return _MACHINE_SEPARATOR.join((feed, machine.source, *machine.addresses)) if machine else feed
 
 
@@ -109,7 +109,7 @@ def _parse_feed(feed: str) -> tuple[ServiceInfoQuery, Machine | None]:
         NacosTransport.UDP,
         feed.partition("#")[0],
         is_for_spring=_SPRING_FEED in feed,
-        ignores_empty=_NONEMPTY_FEED in feed,
+        placeholder=Placeholder(feed.rpartition("#")[2]),
     )
     return query, Machine(addresses[0], tuple(addresses[1:])) if addresses else None
 

@@ -26,10 +26,11 @@ from rollbook_common.nacos.messages import (
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.wording import format_count
+from rollbook_registry.api.nacos.client_kinds import find_client_kind
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_pushes import GrpcConfigListener
 from rollbook_registry.api.nacos.grpc.list_pushes import GrpcPushEncoder, PushId
-from rollbook_registry.api.nacos.service_info import GRPC_IGNORES_EMPTY, NacosTransport, ServiceInfoQuery
+from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import check_cluster_filter
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.discovery.bulk_writes import (
@@ -111,9 +112,9 @@ class GrpcPeer(NamedTuple):
 
     def make_query(self, clusters: str, *, healthy_only: bool = False) -> ServiceInfoQuery:
         is_spring = self.pod is not None and self.pod.is_spring_client(self.user_agent)
-        ignores_empty = self.user_agent.startswith(GRPC_IGNORES_EMPTY)
+        placeholder = find_client_kind(self.user_agent).grpc_placeholder
         return ServiceInfoQuery(
-            NacosTransport.GRPC, clusters, healthy_only, self.is_bridge, is_spring, ignores_empty
+            NacosTransport.GRPC, clusters, healthy_only, self.is_bridge, is_spring, placeholder
         )
 
 

@@ -62,7 +62,7 @@ class GrpcPushEncoder:
         self, service_info_cache: ServiceInfoCache, query: ServiceInfoQuery, *, accepts_gzip: bool
     ) -> None:
         kind = "bridge" if query.is_for_bridge else "spring" if query.is_for_spring else "grpc"
-        kind += "+nonempty" if query.ignores_empty else ""
+        kind += f"+{query.placeholder}"
         self.subprotocol = f"nacos.{kind}{'+gzip' if accepts_gzip else ''}/{query.clusters}"
         self._service_info_cache = service_info_cache
         self._query = query

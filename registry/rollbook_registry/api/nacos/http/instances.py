@@ -26,6 +26,7 @@ from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
 from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
+from rollbook_registry.api.nacos.client_kinds import find_client_kind
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_entry
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_metadata
@@ -36,7 +37,7 @@ from rollbook_registry.api.nacos.instance_normalization import (
     normalize_ip,
     parse_existing_ref,
 )
-from rollbook_registry.api.nacos.service_info import HTTP_IGNORES_EMPTY, NacosTransport, ServiceInfoQuery
+from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import (
     GROUP_SEPARATOR,
     grouped_service_name,
@@ -778,9 +779,10 @@ def _parse_json_parameter(name: str, text: str, type_: type[T]) -> T:
 
 
 def _adapt_query(query: ServiceInfoQuery, user_agent: str) -> ServiceInfoQuery:
-    if user_agent.startswith(HTTP_IGNORES_EMPTY):
-        return msgspec.structs.replace(query, ignores_empty=True)
-    return query
+    placeholder = find_client_kind(user_agent).http_placeholder
+    return (
+        query if placeholder is query.placeholder else msgspec.structs.replace(query, placeholder=placeholder)
+    )
 
 
 def _read_list_query(

@@ -221,7 +221,7 @@ async def test_a_go_caller_stops_calling_a_service_whose_only_private_instance_i
     )
     await provider.register(2, service="new", ip=WIFI, enabled=False)
     (host,) = (await caller.about("ServiceQueryRequest", "new"))[1]["serviceInfo"]["hosts"]
-    assert (host["ip"], host["enabled"]) == ("127.0.0.1", False)
+    assert (host["ip"], host["enabled"]) == ("127.0.0.1", True)
 
 
 async def test_a_container_on_a_listed_server_can_register_its_host_name(registry, join):
