@@ -92,6 +92,8 @@ class EntryGroups:
         """The groups in which an entry has ``private_to``, or had it at the last merge."""
         self.private_changes: dict[EntryRef, list[LeaseEntry]] = {}
         """The private entries of the groups that have just been merged, for `InstanceLists` to publish."""
+        self.hidden_changes: dict[ServiceKey, None] = {}
+        """The services that need a new version for Nacos clients, even if their instances stay the same."""
         self.silent_pods: dict[str, float] = {}
         self.departures: deque[_Departure] = deque(maxlen=MAX_DEPARTURES)
         self.override_sizes: dict[GroupKey, int] = {}
@@ -205,6 +207,8 @@ class EntryGroups:
         self._store_group(key, entries, group.listed)
         if is_pod_group(key) or len(group.entries) <= 1 >= len(entries):
             return
+        if not all(one.instance.healthy for one in group.listed):
+            self.note_hidden_change(key)  # Nacos lists omit it only if one of its publishers is a session.
         more = _duplicate_metadata_size(entries) - _duplicate_metadata_size(group.entries)
         self._totals.metadata += more
         self._totals.ownerless_metadata += more
@@ -229,6 +233,10 @@ class EntryGroups:
         self.pending_merges[group_key(ref)] = None
         if ref.service == REPORT_SERVICE:
             self._schedule_pod_merges(get_reported_pod(ref))
+
+    def note_hidden_change(self, *keys: GroupKey) -> None:
+        for group in filter(None, map(self.get, keys)):
+            self.hidden_changes.update(dict.fromkeys(one.service for one in group.listed))
 
     def schedule_shared_merge(self, lease_entry: LeaseEntry) -> None:
         """Schedule a merge if the group has other entries, since only then does orphan status matter."""
@@ -296,6 +304,9 @@ class EntryGroups:
         if old is not None:
             self.nacos_pods.remove_report(old)
         after = self.nacos_pods.find_pod_at(ref.ip)
+        if bool(before and before.is_starting) != bool(after and after.is_starting):
+            # A starting pod does not count toward the protection threshold.
+            self.note_hidden_change(*self.groups_at_address(ref.ip))
         # An operator that reconnects or restarts sends all of its reports again. Merging the instances of
         # every pod would block the event loop for seconds, so skip the merge if a report changes nothing.
         is_from_operator = all(report is None or report.kind.is_operator for report in (old, new))

@@ -56,7 +56,8 @@ class InstanceLists:
         """The time at which each service last became empty. It may have gained instances since."""
 
     def update_services(self, now: float) -> None:
-        put: dict[ServiceKey, list[Instance]] = {}
+        put: dict[ServiceKey, list[Instance]] = {service: [] for service in self._groups.hidden_changes}
+        self._groups.hidden_changes.clear()
         drop: dict[ServiceKey, list[InstanceKey]] = {}
         changes = self._take_new_listings() if self.new_groups else []
         changes += self._groups.merge_pending(now, self._adjust_merged)
