@@ -31,7 +31,7 @@ def split_into_steps(items: Sequence[T]) -> list[Sequence[T]]:
     return [items[start : start + ITEMS_PER_STEP] for start in range(0, len(items), ITEMS_PER_STEP)]
 
 
-def finish_steps(steps: Steps[T]) -> T:
+def finish_steps(steps: Generator[object, None, T]) -> T:
     """Run a computation to its end without pausing."""
     while True:
         try:

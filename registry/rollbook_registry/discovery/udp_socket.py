@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import socket
 import time
-from typing import TYPE_CHECKING, Final, Protocol, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast
 
 import structlog
 
@@ -41,10 +41,10 @@ RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024
 
 
 class UdpPushCodec(Protocol):
-    def encode_udp_push(self, service: ServiceKey, clusters: str, token: int) -> bytes | None:
+    def encode_udp_push(self, service: ServiceKey, query: Any, token: int) -> bytes | None:
         """Return the datagram, or ``None`` if the list is obviously too large for one."""
 
-    def digest_udp_list(self, service: ServiceKey, clusters: str) -> int | None:
+    def digest_udp_list(self, service: ServiceKey, query: Any) -> int | None:
         """Return a number that identifies what subscribers see, or ``None`` if the list is too large."""
 
     def decode_udp_ack(self, data: bytes) -> int | None:

@@ -7,6 +7,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from rollbook.caches import bounded_cache
+from rollbook_common.nacos.messages import GO_USER_AGENT, JAVA_USER_AGENT, PYTHON_USER_AGENT
 
 
 class Placeholder(StrEnum):
@@ -18,16 +19,43 @@ class Placeholder(StrEnum):
 
 
 class ClientKind(NamedTuple):
+    """The behaviors of a client that the registry accommodates.
+
+    Attributes:
+        udp_since: The first version that supports UDP pushes, from the Nacos ``push*Version`` switches.
+        filters_clusters: It subscribes to all instance clusters, and then filters the list itself.
+        may_ignore_weights: Some of the frameworks that use it ignore weights.
+        keeps_newer_cache: It loads its lists from disk, and ignores a list with an older ``lastRefTime``.
+        overwrites_pushes: The response to a subscription can replace a newer list that has been pushed.
+        reconnects_twice: After an outage, it can close its new connection and open another one.
+    """
+
     grpc_placeholder: Placeholder = Placeholder.NONE
     http_placeholder: Placeholder = Placeholder.NONE
+    udp_since: tuple[int, int, int] | None = None
+    filters_clusters: bool = False
+    may_ignore_weights: bool = False
+    keeps_newer_cache: bool = False
+    overwrites_pushes: bool = False
+    reconnects_twice: bool = False
 
 
+_JAVA: Final = ClientKind(udp_since=(0, 1, 0), overwrites_pushes=True)
+_GO: Final = ClientKind(
+    Placeholder.ENABLED, Placeholder.ENABLED, (0, 1, 0), may_ignore_weights=True, keeps_newer_cache=True
+)
 _KINDS: Final = {
     # The Node.js client claims to be Java 1.0.0.
-    r"Nacos-Java-Client:v1\.0\.0": ClientKind(http_placeholder=Placeholder.DISABLED),
-    "Nacos-Go-Client": ClientKind(Placeholder.ENABLED, Placeholder.ENABLED),
-    "Nacos-Python-Client": ClientKind(Placeholder.DISABLED),
+    rf"{JAVA_USER_AGENT}:v1\.0\.0": _JAVA._replace(http_placeholder=Placeholder.DISABLED),
+    JAVA_USER_AGENT: _JAVA,
+    # This pattern matches version 2.3.3 and later.
+    rf"{GO_USER_AGENT}:v(2\.3\.([3-9]|\d\d)|2\.([4-9]|\d\d)|[3-9])": _GO._replace(filters_clusters=True),
+    GO_USER_AGENT: _GO,
+    PYTHON_USER_AGENT: ClientKind(Placeholder.DISABLED, keeps_newer_cache=True, reconnects_twice=True),
     "Nacos-Rust-Client": ClientKind(Placeholder.ENABLED),
+    "Nacos-C-Client": ClientKind(udp_since=(1, 0, 12)),
+    "Nacos-CSharp-Client": ClientKind(udp_since=(0, 9, 0)),
+    "Nacos-DNS": ClientKind(udp_since=(0, 4, 3)),
 }
 """The first pattern that matches the start of a user agent applies."""
 

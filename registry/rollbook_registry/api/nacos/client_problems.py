@@ -7,7 +7,6 @@ recognized only if it uses gRPC and registers itself.
 
 from __future__ import annotations
 
-import re
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +16,7 @@ from rollbook_common.api.nacos_clients import ForeignAddress, NacosClientReport,
 from rollbook_common.kubernetes.pod_report_format import SHORT_CACHE_KEY
 from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
 from rollbook_common.nacos.split_weights import is_spring_instance
+from rollbook_registry.api.nacos.client_kinds import find_client_kind
 from rollbook_registry.naming.model.overrides import instance_ref
 from rollbook_registry.naming.model.registrants import get_registrant_address
 
@@ -30,9 +30,6 @@ if TYPE_CHECKING:
 
 MAX_REPORTED_CLIENTS: Final = 1000
 
-_FILTERING_GO_CLIENT: Final = re.compile(r"Nacos-Go-Client:v(2\.3\.([3-9]|\d\d)|2\.([4-9]|\d\d)|[3-9])")
-"""The versions of the Go SDK that subscribe to all instance clusters, and then filter the list themselves."""
-
 
 def find_client_problems(
     catalog: Catalog, clients: Iterable[ConnectedClient], relayed_pods: RelayedPods
@@ -43,7 +40,7 @@ def find_client_problems(
     connected = set(relayed_pods.connected)
     filtered: set[ServiceKey] = set()
     for client in clients:
-        if _FILTERING_GO_CLIENT.match(client.version):
+        if find_client_kind(client.version).filters_clusters:
             filtered.update(each.service for each in client.iter_subscriptions())
         if pod := pods.find_pod_at(unmap_ipv4(client.ip)):
             connected.add(pod.uid)  # an application can also bypass the relay

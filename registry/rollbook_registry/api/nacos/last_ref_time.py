@@ -11,7 +11,7 @@ a restart, an upper bound is written to disk before a timestamp is used (see
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model.identifiers import ServiceKey
+
+MAX_AGE_MILLIS: Final = 1000
+"""A younger timestamp is not renewed, so that a wave of subscriptions still shares its encoded lists."""
 
 
 class _RefTime(msgspec.Struct, frozen=True, gc=False):
@@ -72,6 +75,17 @@ class LastRefTimes:
             if at > self._reserved_until:
                 self._reserved_until = self._reserve_time(at)
         return at
+
+    def expire_if_old(self, key: ServiceKey) -> bool:
+        """Expire an old timestamp, so that the next list has a new one. Return whether it was old.
+
+        A client that has moved from another server can have an outdated list with a newer timestamp.
+        """
+        known = self._times.get(key)
+        if known is None or self._clock() - known.at <= MAX_AGE_MILLIS:
+            return False
+        self._times[key] = _RefTime(-1, known.at)
+        return True
 
     def forget_ref_time(self, key: ServiceKey) -> None:
         forgotten = self._times.pop(key, None)

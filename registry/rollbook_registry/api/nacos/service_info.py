@@ -38,7 +38,7 @@ from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.naming.model.overrides import instance_ref
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Generator, Iterable, Iterator, Sequence
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
@@ -171,6 +171,12 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     def encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> bytes:
         return _encode(self.build_service_info(key, query))
 
+    def renew_ref_time(self, key: ServiceKey) -> None:
+        """Give a service's lists a current ``lastRefTime``, without pushing them to existing subscribers."""
+        if self._ref_times.expire_if_old(key):
+            self._evict_service(key)
+            self._subscriptions.discard_encoded_frames(key)
+
     def list_private_hosts(
         self, key: ServiceKey, query: ServiceInfoQuery, machine: Machine
     ) -> list[HostInfo]:
@@ -196,25 +202,34 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
 
     def select_shown(self, key: ServiceKey, query: ServiceInfoQuery) -> tuple[list[Instance], bool]:
         """Return the instances as callers see them, and whether the protection threshold has been reached."""
+        return finish_steps(self._select_shown_in_parts(key, query))
+
+    def _select_shown_in_parts(
+        self, key: ServiceKey, query: ServiceInfoQuery
+    ) -> Generator[bytes, None, tuple[list[Instance], bool]]:
+        """Select a list, yielding an empty part wherever the caller can pause.
+
+        Lists are cached by version, so the service's version must change with everything that this reads.
+        """
+        service_names.check_cluster_filter(query.clusters)  # Reject a bad filter even if the list is empty.
         service = self._registry.catalog.get_service(key)
         settings = self._registry.catalog.durable_records.subscriber_settings(key)
-        instances = service.instances.values() if service else ()
-        shown = query.select_instances(instances)
+        instances = list(service.instances.values()) if service else []
+        has_unhealthy = service is not None and service.healthy < len(instances)
+        shown = yield from select_in_parts(instances, query.select_instances)
         protected = _is_protected_in_nacos(shown, settings.protect_threshold)
         if protected and not query.is_for_bridge:
-            finish_steps(self._omit_unready(key, shown, only_starting=True))
+            yield from (b"" for _ in self._omit_unready(key, shown, only_starting=True))
             protected = _is_protected_in_nacos(shown, settings.protect_threshold)
-        if service and service.healthy < len(instances) and not (protected or query.is_for_bridge):
-            finish_steps(self._omit_unready(key, shown))
+        if has_unhealthy and not (protected or query.is_for_bridge):
+            yield from (b"" for _ in self._omit_unready(key, shown))
         if settings.balancing.split:
-            finish_steps(_apply_split(shown, list(instances), query, settings, protected=protected))
-        return shown, protected
+            yield from (b"" for _ in _apply_split(shown, instances, query, settings, protected=protected))
+        return shown or query.make_placeholders(instances), protected
 
     def build_service_info(self, key: ServiceKey, query: ServiceInfoQuery) -> ServiceInfo:
         """Build the instance list of a service. An unknown service has an empty list."""
         shown, protected = self.select_shown(key, query)
-        if not shown and (service := self._registry.catalog.get_service(key)):
-            shown = query.make_placeholders(service.instances.values())
         return self._wrap_hosts(
             key, query, self._build_hosts(key, shown, protected=protected), protected=protected
         )
@@ -228,20 +243,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     def _encode_parts(self, service: Service, query: ServiceInfoQuery) -> Iterator[bytes]:
         key = service.key
         info = self._wrap_hosts(key, query, [], protected=False)
-        settings = self._registry.catalog.durable_records.subscriber_settings(key)
-        instances = list(service.instances.values())
-        has_unhealthy = service.healthy < len(instances)
-        shown = yield from select_in_parts(instances, query.select_instances)
-        protected = _is_protected_in_nacos(shown, settings.protect_threshold)
-        if protected and not query.is_for_bridge:
-            yield from (b"" for _ in self._omit_unready(key, shown, only_starting=True))
-            protected = _is_protected_in_nacos(shown, settings.protect_threshold)
-        if has_unhealthy and not (protected or query.is_for_bridge):
-            yield from (b"" for _ in self._omit_unready(key, shown))
-        if settings.balancing.split:
-            yield from (b"" for _ in _apply_split(shown, instances, query, settings, protected=protected))
-        if not shown:
-            shown = query.make_placeholders(instances)
+        shown, protected = yield from self._select_shown_in_parts(key, query)
         info = msgspec.structs.replace(info, reach_protection_threshold=protected)
         yield from insert_instances(
             info, b"hosts", shown, lambda part: self._build_hosts(key, part, protected=protected)

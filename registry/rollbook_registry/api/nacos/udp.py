@@ -12,17 +12,16 @@ from __future__ import annotations
 import gzip
 import re
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, MAY_IGNORE_WEIGHTS
-from rollbook_common.nacos.messages import GO_USER_AGENT
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_registry.api.nacos import service_names
-from rollbook_registry.api.nacos.client_kinds import Placeholder
+from rollbook_registry.api.nacos.client_kinds import find_client_kind
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery, digest_encoded_list
 from rollbook_registry.api.serving.list_cache import LARGE_LIST_INSTANCES
@@ -31,7 +30,6 @@ from rollbook_registry.discovery.subscriptions.subscriber_reports import (
     ClientSubscription,
     SubscriberProgress,
 )
-from rollbook_registry.naming.model.shared_networks import Machine
 from rollbook_registry.naming.reports.client_health import ClientOrigin
 from rollbook_registry.naming.reports.client_services import ClientServices
 
@@ -44,6 +42,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.revocation import Revocations
     from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions
     from rollbook_registry.naming.model.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.shared_networks import Machine
 
 MIN_GZIP_BYTES: Final = 1024
 
@@ -52,35 +51,15 @@ MAX_ACK_BYTES: Final = 1024
 
 MAX_CLIENT_NAME_LENGTH: Final = 256
 
-_SPRING_FEED: Final = "#spring"
-"""Suffixes for the cluster filter that identifies a feed, so that these callers receive separate packets."""
-
-_MACHINE_SEPARATOR: Final = "#@"
-"""Separates a feed's cluster filter from the source and the addresses of the caller's machine.
-
-A caller outside the shared networks can receive private instances, so its machine needs a separate feed, such
-as ``DEFAULT#@10.8.0.2#@192.168.1.5``.
-"""
-
 _encode: Final = msgspec.json.Encoder().encode
-
-MIN_PUSH_VERSIONS: Final = {
-    "Nacos-Java-Client": (0, 1, 0),
-    "Nacos-Go-Client": (0, 1, 0),
-    "Nacos-C-Client": (1, 0, 12),
-    "Nacos-CSharp-Client": (0, 9, 0),
-    "Nacos-DNS": (0, 4, 3),
-}
-"""The first version of each client that supports UDP pushes, from the Nacos ``push*Version`` switches."""
 
 
 @lru_cache(maxsize=256)
 def supports_udp_push(user_agent: str) -> bool:
-    name, _, version = user_agent.partition(":")
-    since = MIN_PUSH_VERSIONS.get(name.strip())
+    since = find_client_kind(user_agent).udp_since
     if since is None:
         return False
-    numbers = re.findall(r"[0-9]{1,9}", version)[:3]
+    numbers = re.findall(r"[0-9]{1,9}", user_agent.partition(":")[2])[:3]
     return tuple(int(number) for number in [*numbers, "0", "0", "0"][:3]) >= since
 
 
@@ -98,27 +77,18 @@ class _AckPacket(msgspec.Struct, rename="camel"):
 _decode_ack_packet: Final = msgspec.json.Decoder(_AckPacket).decode
 
 
-def _format_feed(query: ServiceInfoQuery, machine: Machine | None) -> str:
-    feed = query.clusters + _SPRING_FEED * query.is_for_spring + f"#{query.placeholder}"
-    return _MACHINE_SEPARATOR.join((feed, machine.source, *machine.addresses)) if machine else feed
+class UdpQuery(NamedTuple):
+    """Identifies the subscribers that share a packet. A machine is set if it can have private instances."""
 
-
-def _parse_feed(feed: str) -> tuple[ServiceInfoQuery, Machine | None]:
-    feed, *addresses = feed.split(_MACHINE_SEPARATOR)
-    query = ServiceInfoQuery(
-        NacosTransport.UDP,
-        feed.partition("#")[0],
-        is_for_spring=_SPRING_FEED in feed,
-        placeholder=Placeholder(feed.rpartition("#")[2]),
-    )
-    return query, Machine(addresses[0], tuple(addresses[1:])) if addresses else None
+    query: ServiceInfoQuery
+    machine: Machine | None = None
 
 
 class NacosUdpCodec:
     def __init__(self, context: NacosContext) -> None:
         self._service_info_cache = context.service_info_cache
 
-    def encode_udp_push(self, service: ServiceKey, feed: str, token: int) -> bytes | None:
+    def encode_udp_push(self, service: ServiceKey, feed: UdpQuery, token: int) -> bytes | None:
         data = self._encode_list(service, feed)
         if data is None:
             return None
@@ -126,12 +96,12 @@ class NacosUdpCodec:
         # Favor speed over size, and omit the timestamp so that the output is deterministic.
         return packet if len(packet) < MIN_GZIP_BYTES else gzip.compress(packet, compresslevel=1, mtime=0)
 
-    def digest_udp_list(self, service: ServiceKey, feed: str) -> int | None:
+    def digest_udp_list(self, service: ServiceKey, feed: UdpQuery) -> int | None:
         data = self._encode_list(service, feed)
         return None if data is None else digest_encoded_list(data)
 
-    def _encode_list(self, service: ServiceKey, feed: str) -> bytes | None:
-        lists, (query, machine) = self._service_info_cache, _parse_feed(feed)
+    def _encode_list(self, service: ServiceKey, feed: UdpQuery) -> bytes | None:
+        lists, (query, machine) = self._service_info_cache, feed
         data = lists.encode_private_list(service, query, machine) if machine else None
         is_large = data is None and lists.is_large_list(service)
         if is_large and len(lists.select_shown(service, query)[0]) > LARGE_LIST_INSTANCES:
@@ -183,11 +153,13 @@ class NacosUdpSubscribers:
             app = identity.name
         details = (user_agent[:MAX_CLIENT_NAME_LENGTH], app[:MAX_CLIENT_NAME_LENGTH])
         can_read = self._make_filter(identity)
-        feed = _format_feed(query, machine)
+        feed = UdpQuery(
+            msgspec.structs.replace(query, transport=NacosTransport.UDP, healthy_only=False), machine
+        )
         try:
             service_names.check_cluster_filter(query.clusters)
             self._subscriptions.add_udp_subscription(
-                service, client_ip, port, clusters=feed, client_details=details, can_read=can_read
+                service, client_ip, port, query=feed, client_details=details, can_read=can_read
             )
         except Problem as problem:
             # Do not fail the HTTP request, because the client can still poll for changes.
@@ -222,9 +194,9 @@ class NacosUdpSubscribers:
                 has_current_list=waiting_for is None,
                 waiting_for=waiting_for or 0.0,
             )
-            key, (query, machine) = subscription.feed.service, _parse_feed(subscription.feed.clusters)
+            key, (query, machine) = subscription.feed.service, subscription.feed.query
             support = FULL_SUPPORT
-            if user_agent.startswith(GO_USER_AGENT):
+            if find_client_kind(user_agent).may_ignore_weights:
                 support = MAY_IGNORE_WEIGHTS
             elif not query.is_for_spring and self._is_spring_caller(subscription.address, key):
                 support = IGNORES_WEIGHTS
@@ -243,5 +215,7 @@ class NacosUdpSubscribers:
         for s in self._subscriptions:
             user_agent, app = s.client_details if isinstance(s.client_details, tuple) else ("", "")
             client_id = f"{format_url_host(s.address)}:{s.port}#true"
-            clusters = _parse_feed(s.feed.clusters)[0].clusters
-            yield NacosSubscription(s.feed.service, clusters, client_id, s.address, s.port, user_agent, app)
+            query, _ = s.feed.query
+            yield NacosSubscription(
+                s.feed.service, query.clusters, client_id, s.address, s.port, user_agent, app
+            )

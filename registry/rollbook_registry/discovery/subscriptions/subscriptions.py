@@ -44,6 +44,9 @@ Traefik, for example, applies changes at most every 2 seconds. With the sidecar'
 keeps serving for 6 seconds after it was taken out of service.
 """
 
+RESPONSE_DELAY: Final = 1.0
+"""Seconds in which a client is assumed to have processed the response to its subscription."""
+
 
 class UdpSource(NamedTuple):
     """Subscriptions that are served over UDP, which `Subscriptions` only includes in its reports.
@@ -183,6 +186,20 @@ class Subscriptions:
             raise subscription_limit_error(subscriber, f"cannot subscribe to {key}")
         self._restricted.add_if_restricted(subscriber)
         self._table.start_subscription(subscriber, key, KnownList(revision, digest)).by_name = True
+
+    def resend_if_changed(self, subscriber: Subscriber, key: ServiceKey, version: int) -> None:
+        """Push a list again soon, if it is no longer at the version that a subscription's response had."""
+
+        def resend() -> None:
+            subscription, service = subscriber.subscriptions.get(key), self._get_service(key)
+            if subscription is not None and (service.version if service else 0) != version:
+                self._delivery.start_delivery(subscription, KnownList("", ""))
+
+        self.call_later(RESPONSE_DELAY, resend)
+
+    def discard_encoded_frames(self, key: ServiceKey) -> None:
+        if (topic := self._topics.get(key)) is not None:
+            topic.encoded_frames = {}
 
     def unsubscribe_service(self, subscriber: Subscriber, key: ServiceKey) -> None:
         """Cancel an explicit subscription. The service stays subscribed if it also matches a pattern."""

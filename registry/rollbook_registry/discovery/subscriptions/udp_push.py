@@ -18,13 +18,13 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from rollbook.errors import bad_value, over_limit
 from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Collection, Hashable, Iterator
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.naming.model.service_filter import ServiceFilter
@@ -94,10 +94,10 @@ class Datagram(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class PushFeed:
-    """The encoded instance list that all subscriptions with the same service and cluster filter share."""
+    """The encoded instance list that all subscriptions with the same service and query share."""
 
     service: ServiceKey
-    clusters: str
+    query: Any  # a hashable value that only the encoder interprets
     subscriptions: dict[tuple[str, int], UdpSubscription] = field(default_factory=dict)
     is_current: bool = False
     token: int = 0
@@ -114,7 +114,7 @@ class UdpSubscription:
         can_read: Checked before each push, because the client's credentials or roles may have been revoked.
         tokens: Tokens of the pushes that can still be acknowledged, oldest first.
         acked_token: The token of the list that the client is known to have, or 0.
-        needs_resend: Whether an older list may have replaced the acknowledged one since the last push.
+        needs_resend: Whether another list may have replaced the acknowledged one since the last push.
         changed_at: Time of the earliest change included in the current push.
         pending_at: Time of the earliest change waiting for the next push, or ``None`` if there is none.
     """
@@ -136,8 +136,8 @@ class UdpSubscriptions:
     """Tracks all UDP subscriptions and decides which datagrams are due.
 
     Args:
-        encode: Builds the datagram for a service, a cluster filter, and a token.
-        digest_list: Returns the digest of the current list for a service and a cluster filter, or ``None``.
+        encode: Builds the datagram for a service, a query, and a token.
+        digest_list: Returns the digest of the current list for a service and a query, or ``None``.
         schedule_send: Called when the result of :meth:`take_due_datagrams` or :meth:`next_send_at` may have
             changed.
         on_oversized: Called with the service when its list outgrows a datagram.
@@ -148,9 +148,9 @@ class UdpSubscriptions:
 
     def __init__(
         self,
-        encode: Callable[[ServiceKey, str, int], bytes | None],
+        encode: Callable[[ServiceKey, Any, int], bytes | None],
         *,
-        digest_list: Callable[[ServiceKey, str], int | None] = lambda *_: None,
+        digest_list: Callable[[ServiceKey, Any], int | None] = lambda *_: None,
         clock: Callable[[], float],
         schedule_send: Callable[[], None],
         meter: UdpPushMeter,
@@ -167,7 +167,7 @@ class UdpSubscriptions:
         self._limits = limits
         self._last_token = first_token - 1
         self._cached_bytes = 0
-        self._feeds: dict[ServiceKey, dict[str, PushFeed]] = {}
+        self._feeds: dict[ServiceKey, dict[Hashable, PushFeed]] = {}
         self._by_address: dict[str, int] = {}
         self._by_token: dict[tuple[str, int, int], UdpSubscription] = {}
         # The next two dictionaries are ordered by time, oldest first.
@@ -204,7 +204,7 @@ class UdpSubscriptions:
         address: str,
         port: int,
         *,
-        clusters: str = "",
+        query: Hashable = "",
         client_details: object = None,
         can_read: ServiceFilter = any_service,
     ) -> None:
@@ -214,14 +214,18 @@ class UdpSubscriptions:
         """
         address = self._check_push_address(address, port)
         feeds = self._feeds.get(service, {})
-        feed = feeds.get(clusters)
+        feed = feeds.get(query)
         subscription = feed.subscriptions.get((address, port)) if feed is not None else None
         if subscription is None:
             self._check_subscription_limits(address)
             if feed is None:
-                feed = self._feeds.setdefault(service, feeds)[clusters] = PushFeed(service, clusters)
+                feed = self._feeds.setdefault(service, feeds)[query] = PushFeed(service, query)
             subscription = feed.subscriptions[address, port] = UdpSubscription(address, port, feed)
             self._by_address[address] = self._by_address.get(address, 0) + 1
+        elif subscription.pending_at is not None or subscription in self._ready:
+            # The response contains a list that has not been pushed. If the service changes back, the
+            # previous list must be pushed again, even though the client has acknowledged it.
+            subscription.needs_resend = True
         subscription.client_details, subscription.can_read = client_details, can_read
         self._last_requested_at.pop(subscription, None)
         self._last_requested_at[subscription] = self._clock()
@@ -276,7 +280,7 @@ class UdpSubscriptions:
         del feed.subscriptions[address, subscription.port]
         if not feed.subscriptions:
             feeds = self._feeds[feed.service]
-            del feeds[feed.clusters]
+            del feeds[feed.query]
             if not feeds:
                 del self._feeds[feed.service]
 
@@ -391,11 +395,11 @@ class UdpSubscriptions:
         if self._cached_bytes > MAX_CACHED_BYTES:
             self._evict_datagrams()
         if not feed.is_current:  # an evicted list keeps its token, so that acknowledgments remain valid
-            digest = self._digest_list(feed.service, feed.clusters)
+            digest = self._digest_list(feed.service, feed.query)
             if digest is None or digest != feed.digest:
                 self._last_token += 1
                 feed.token, feed.digest = self._last_token, digest
-        data = self._encode(feed.service, feed.clusters, feed.token)
+        data = self._encode(feed.service, feed.query, feed.token)
         fits = data is not None and len(data) <= MAX_DATAGRAM_BYTES
         feed.is_current, feed.data = True, data if fits else None
         self._cached_bytes += len(feed.data or b"")

@@ -24,6 +24,7 @@ from v2.nacos import (
     RegisterInstanceParam,
     SubscribeServiceParam,
 )
+from v2.nacos.transport.rpc_client import ReconnectContext
 
 
 def emit(**fields):
@@ -205,6 +206,11 @@ class Driver:
     async def status(self, _):
         return "UP" if await self._naming.server_health() else "DOWN"
 
+    async def reconnect(self, _):
+        # After an outage, the SDK's health check and its stream watcher can each make this call.
+        client = self._naming.grpc_client_proxy.rpc_client
+        await client.reconnect(ReconnectContext(server_info=None, on_request_fail=False))
+
     async def close(self, _):
         await self._naming.shutdown()
 
@@ -228,8 +234,8 @@ async def main():
         .username(options["username"])
         .password(options["password"])
         .log_dir(options["directory"])
-        .cache_dir(options["directory"])
-        .load_cache_at_start(load_cache_at_start=False)
+        .cache_dir(options.get("cache", options["directory"]))
+        .load_cache_at_start(load_cache_at_start="cache" in options)
         .build()
     )
     # By default, the SDK does not report that a service has become empty.

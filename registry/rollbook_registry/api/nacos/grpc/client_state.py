@@ -18,15 +18,11 @@ import structlog
 from rollbook.errors import Problem, over_limit
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, LeaseId, ServiceKey
 from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, MAY_IGNORE_WEIGHTS, NO_SUPPORT
-from rollbook_common.nacos.messages import (
-    BRIDGE_USER_AGENT,
-    GO_USER_AGENT,
-    JAVA_USER_AGENT,
-)
+from rollbook_common.nacos.messages import BRIDGE_USER_AGENT, JAVA_USER_AGENT
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.wording import format_count
-from rollbook_registry.api.nacos.client_kinds import find_client_kind
+from rollbook_registry.api.nacos.client_kinds import ClientKind, find_client_kind
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_pushes import GrpcConfigListener
 from rollbook_registry.api.nacos.grpc.list_pushes import GrpcPushEncoder, PushId
@@ -110,11 +106,14 @@ class GrpcPeer(NamedTuple):
     def is_java(self) -> bool:
         return self.user_agent.startswith(JAVA_USER_AGENT)
 
+    @property
+    def kind(self) -> ClientKind:
+        return find_client_kind(self.user_agent)
+
     def make_query(self, clusters: str, *, healthy_only: bool = False) -> ServiceInfoQuery:
         is_spring = self.pod is not None and self.pod.is_spring_client(self.user_agent)
-        placeholder = find_client_kind(self.user_agent).grpc_placeholder
         return ServiceInfoQuery(
-            NacosTransport.GRPC, clusters, healthy_only, self.is_bridge, is_spring, placeholder
+            NacosTransport.GRPC, clusters, healthy_only, self.is_bridge, is_spring, self.kind.grpc_placeholder
         )
 
 
@@ -157,7 +156,7 @@ class GrpcSubscriber(Subscriber):
         # there is nothing to warn about.
         if peer.make_query("").is_for_spring or key in published:
             return FULL_SUPPORT
-        if peer.user_agent.startswith(GO_USER_AGENT):
+        if peer.kind.may_ignore_weights:
             return MAY_IGNORE_WEIGHTS
         is_spring = any(is_spring_instance(entries[0].metadata) for entries in published.values())
         return IGNORES_WEIGHTS if is_spring else FULL_SUPPORT
@@ -176,6 +175,7 @@ class NacosConnection:
 
     Attributes:
         last_active_at: The monotonic time of the client's last message, in seconds.
+        has_reconnected: Whether a client that `reconnects_twice` has registered an instance that existed.
         lease_id: The client's lease, or ``None`` until it registers an instance.
         published_entries: The client's instances, grouped by service.
         registrant: The identity and address of the client's latest instance request.
@@ -198,6 +198,8 @@ class NacosConnection:
         "_withheld_services",
         "config_listener",
         "config_watcher",
+        "connected_at",
+        "has_reconnected",
         "id",
         "last_active_at",
         "lease_id",
@@ -222,7 +224,8 @@ class NacosConnection:
         self.id = id_
         self.peer = peer
         self.stream = stream
-        self.last_active_at = now
+        self.connected_at = self.last_active_at = now
+        self.has_reconnected = False
         self.published_entries: dict[ServiceKey, list[Entry]] = {}
         self.registrant = ""
         self._machine: Machine | None = None
@@ -421,6 +424,9 @@ class NacosConnection:
         in its own task, so that canceling the request cannot leave it half done.
         """
         former = self.published_entries.get(key, ())
+        if entries and not former and self.peer.kind.reconnects_twice:
+            find_registrations = self._context.registry.catalog.registrations.find_registrations
+            self.has_reconnected |= bool(find_registrations(entries[0].ref, include_operators=False))
         if self._latest_write is not None or max(len(entries), len(former)) > MAX_ENTRIES_AT_ONCE:
             write = self._latest_write = asyncio.create_task(
                 self._publish_after(self._latest_write, key, entries)
@@ -591,6 +597,9 @@ class NacosConnection:
         # As in Nacos, push the list even though the response also contains it. After reconnecting, the Java
         # client ignores the response and waits for a push.
         self._context.registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
+
+    def resend_if_changed(self, key: ServiceKey, clusters: str, version: int) -> None:
+        self._context.registry.subscriptions.resend_if_changed(self._subscribers[clusters], key, version)
 
     def note_lookup(self, key: ServiceKey, clusters: str) -> None:
         if (subscriber := self._subscribers.get(clusters)) is not None:

@@ -231,12 +231,18 @@ class NamingRequestHandlers:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
         query = connection.peer.make_query(clusters)
+        if request.subscribe and connection.peer.kind.keeps_newer_cache:
+            self._context.service_info_cache.renew_ref_time(key)
+        service = self._context.registry.catalog.get_service(key)
+        version = service.version if service else 0
         response = await self._respond_with_list(connection, request, key, query)
         # Subscribe after encoding. Otherwise, a push could overtake the response, and the client would
         # replace the pushed list with the older one.
         if request.subscribe and not connection.is_closed:
             self._access.check_access(identity, key, READ)
             connection.subscribe_to_service(key, clusters, self._access.make_live_filter(identity))
+            if connection.peer.kind.overwrites_pushes:
+                connection.resend_if_changed(key, clusters, version)
         return response
 
     def _read_allowed_service(

@@ -50,6 +50,12 @@ REGISTRATION_WAIT: Final = 10.0
 The client may be reconnecting, and this delay gives it time to register the instances again.
 """
 
+SECOND_RECONNECTION_WINDOW: Final = 10.0
+"""Seconds in which a second reconnection follows the first. The Python SDK retries at least every 5."""
+
+PYTHON_REGISTRATION_WAIT: Final = 35.0
+"""Seconds to keep the instances after a second reconnection. The Python SDK restores them every 30."""
+
 SERVER_ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 WATCH_ABILITIES: Final = SERVER_ABILITIES | {"fuzzyWatch": True}
 """The abilities advertised to all clients, except configuration clients when configurations are disabled."""
@@ -227,24 +233,28 @@ class StreamTable:
         by_server = by_server or stream.transport.has_lost_relay
         if reason or by_server or self.silence.is_detection_unanswered(stream, connection):
             connection.handle_connection_loss(closed_by_server=by_server)
-        elif self._may_be_reconnecting(stream, connection):
+        elif not stream.transport.was_dropped and (wait := self._find_registration_wait(connection)):
             if (lease_id := connection.lease_id) is not None:
-                asyncio.get_running_loop().call_later(REGISTRATION_WAIT, self._release_lease, lease_id)
-            connection.handle_connection_loss(closed_by_server=False)
+                asyncio.get_running_loop().call_later(wait, self._release_lease, lease_id)
+            connection.handle_connection_loss(closed_by_server=True)  # so that they stay healthy
         else:
             connection.handle_client_close(dropped=stream.transport.was_dropped)
 
-    def _may_be_reconnecting(self, stream: NacosStream, connection: NacosConnection) -> bool:
-        """Return whether a client that has closed its connection may only have given up on a slow replica.
+    def _find_registration_wait(self, connection: NacosConnection) -> float:
+        """Return how long to keep the instances of a client that has closed its connection, in seconds.
 
-        The Java SDK closes its old connection as soon as it has a new one, and registers its instances again
-        a few seconds later. This looks exactly like a shutdown, so it is assumed only around an overload.
+        The Java and Python SDKs close their old connection as soon as they have a new one, possibly to
+        another replica, and register again later. This looks exactly like a shutdown, so it is assumed only
+        right after a Python client has reconnected, and for a Java client around an overload.
         """
-        if not connection.peer.is_java or stream.transport.was_dropped:
-            return False
+        age = self._clock() - connection.connected_at
+        if connection.has_reconnected and age < SECOND_RECONNECTION_WINDOW:
+            return PYTHON_REGISTRATION_WAIT
         registry = self._context.registry
-        now = registry.now()
-        return registry.catalog.overloads.count_excused_seconds(now - OVERLOAD_AFTERMATH, now) > 0
+        now, overloads = registry.now(), registry.catalog.overloads
+        if connection.peer.is_java and overloads.count_excused_seconds(now - OVERLOAD_AFTERMATH, now) > 0:
+            return REGISTRATION_WAIT
+        return 0.0
 
     def _release_lease(self, lease_id: LeaseId) -> None:
         if not self.is_stopping:

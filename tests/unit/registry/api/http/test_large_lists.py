@@ -14,7 +14,7 @@ from rollbook.model import Entry
 from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ServiceSettings
 from rollbook_registry.api.nacos import udp
-from rollbook_registry.api.nacos.service_info import ServiceInfoCache
+from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoCache, ServiceInfoQuery
 from rollbook_registry.api.serving import list_cache
 from rollbook_registry.naming.model import services
 from rollbook_registry.naming.model.leases import http_lease_id
@@ -110,8 +110,8 @@ async def test_a_large_list_is_not_encoded_for_udp_unless_a_filter_makes_it_smal
     monkeypatch.setattr(udp, "LARGE_LIST_INSTANCES", 300)
     lists = ServiceInfoCache(registry.server.api, SimpleNamespace(last_ref_time=lambda *_: 1))
     codec = udp.NacosUdpCodec(SimpleNamespace(service_info_cache=lists))
-    assert codec.encode_udp_push(ORDERS, "", 1) is None
-    assert codec.encode_udp_push(ORDERS, "c1", 1)
+    assert codec.encode_udp_push(ORDERS, udp.UdpQuery(ServiceInfoQuery(NacosTransport.UDP)), 1) is None
+    assert codec.encode_udp_push(ORDERS, udp.UdpQuery(ServiceInfoQuery(NacosTransport.UDP, "c1")), 1)
 
 
 async def test_a_large_list_is_consistent_and_cached_only_while_it_is_current(registry):

@@ -30,6 +30,7 @@ class UdpPushHarness:
     def __init__(self, **limits) -> None:
         self.now = 100.0
         self.lists: collections.Counter = collections.Counter()
+        self.digests: dict = {}
         self.size = 0
         self.encoded: list = []
         self.oversized: list = []
@@ -38,6 +39,7 @@ class UdpPushHarness:
         self.woken = 0
         self.subscriptions = UdpSubscriptions(
             self.encode,
+            digest_list=lambda service, _: self.digests.get(service),
             clock=lambda: self.now,
             schedule_send=self.wake,
             meter=self,
@@ -90,7 +92,7 @@ def test_push_is_encoded_once_for_all_subscribers():
     harness = UdpPushHarness()
     for n in range(50):
         harness.subscriptions.add_udp_subscription(ORDERS, f"10.0.1.{n}", 30000)
-    harness.subscriptions.add_udp_subscription(ORDERS, *A, clusters="a,b")
+    harness.subscriptions.add_udp_subscription(ORDERS, *A, query="a,b")
     harness.change()
     sent = list(harness.subscriptions.take_due_datagrams())
     assert len(sent) == 51
@@ -102,7 +104,7 @@ def test_cached_datagrams_are_limited_in_size_and_encoded_again_for_a_retry():
     harness = UdpPushHarness()
     harness.size = MAX_DATAGRAM_BYTES
     for n in range(400):
-        harness.subscriptions.add_udp_subscription(ORDERS, *A, clusters=f"c{n}")
+        harness.subscriptions.add_udp_subscription(ORDERS, *A, query=f"c{n}")
     harness.change()
     sent = harness.take()
     kept = sum(len(subscription.feed.data or b"") for subscription in harness.subscriptions)
@@ -123,6 +125,28 @@ def test_a_stale_acknowledgment_causes_a_resend_even_if_the_newest_one_follows()
     for _ in range(2):  # The resend is retried like any other push.
         assert harness.take() == [(A, FIRST_TOKEN + 1, "orders 2")]
         harness.now += 1
+
+
+@pytest.mark.parametrize("is_in_flight", [True, False])
+@pytest.mark.parametrize("polled_list", ["pushed", "reverted"])
+def test_a_list_is_pushed_again_only_if_a_poll_saw_a_change_that_was_reverted(is_in_flight, polled_list):
+    harness = UdpPushHarness()
+
+    def change_to(name):
+        harness.digests[ORDERS] = hash(name)
+        harness.change()
+
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    change_to("pushed")
+    harness.take()
+    if not is_in_flight:
+        harness.ack(A, FIRST_TOKEN)
+    if polled_list == "reverted":
+        change_to("reverted")
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    change_to("pushed")
+    harness.ack(A, FIRST_TOKEN)
+    assert harness.take() == ([(A, FIRST_TOKEN, "orders 3")] if polled_list == "reverted" else [])
 
 
 def test_changes_during_a_push_are_coalesced():
@@ -374,7 +398,7 @@ def test_removed_subscriptions_free_all_their_state():
     harness = UdpPushHarness(max_attempts=1)
     for n in range(20):
         harness.subscriptions.add_udp_subscription(
-            key_of(f"s{n % 4}"), f"10.0.0.{n}", 30000, clusters=str(n % 3)
+            key_of(f"s{n % 4}"), f"10.0.0.{n}", 30000, query=str(n % 3)
         )
     for _ in range(3):
         for n in range(4):

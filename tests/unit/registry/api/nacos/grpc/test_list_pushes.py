@@ -40,8 +40,8 @@ async def provider(registry):
 @pytest.fixture
 async def connect(registry):
     async with contextlib.AsyncExitStack() as stack:
-        yield lambda options=(): stack.enter_async_context(
-            connected(registry.server.grpc_port, options=options)
+        yield lambda options=(), **fields: stack.enter_async_context(
+            connected(registry.server.grpc_port, options=options, **fields)
         )
 
 
@@ -192,6 +192,42 @@ async def test_a_list_is_pushed_again_if_a_lookup_saw_a_change_that_was_reverted
     push = await caller.pushed()
     assert ports(push) == [1]
     assert push["lastRefTime"] > response["serviceInfo"]["lastRefTime"]
+
+
+@pytest.mark.parametrize("is_changed", [True, False])
+async def test_a_java_client_is_pushed_a_change_again_that_its_response_may_have_replaced(
+    registry, provider, connect, is_changed
+):
+    await provider.register(an_entry(1))
+    timers, caller = [], await connect(clientVersion="Nacos-Java-Client:v2.5.1")
+    registry.core.subscriptions.call_later = lambda _, callback: timers.append(callback)
+    await caller.subscribe()
+    if is_changed:
+        await provider.register(an_entry(2))
+        assert ports(await caller.pushed()) == [1, 2]
+    await wait_for_barrier(provider)
+    # The client's thread processes the response only now, and so it holds the first list.
+    timers.pop(0)()
+    if is_changed:
+        assert ports(await caller.pushed()) == [1, 2]
+    registry.core.subscriptions.call_later = asyncio.get_running_loop().call_later
+    await provider.register(an_entry(3))
+    assert 3 in ports(await caller.pushed())
+
+
+@pytest.mark.parametrize("agent", ["Nacos-Go-Client:v2.3.5", "Nacos-Python-Client:v3.2.0"])
+async def test_a_subscription_renews_an_old_timestamp_without_a_push_to_others(
+    registry, provider, connect, agent
+):
+    now = [2_000_000_000_000]
+    registry.server.nacos_grpc._context.service_info_cache._ref_times._clock = lambda: now[0]
+    await provider.register(an_entry(1))
+    callers, start = [await connect(clientVersion=agent) for _ in range(3)], now[0]
+    for caller, age, expected in zip(callers, (0, 1000, 1001), (0, 0, 1001), strict=True):
+        now[0] = start + age
+        assert (await caller.subscribe())[1]["serviceInfo"]["lastRefTime"] == start + expected
+    await provider.register(an_entry(2))
+    assert ports(await callers[0].pushed()) == [1, 2]
 
 
 async def test_the_last_change_of_a_burst_arrives_after_a_real_pause(provider, connect, monkeypatch):

@@ -164,6 +164,33 @@ async def test_a_java_client_that_closes_its_stream_during_an_overload_has_time_
     await until(lambda: not count_instances(registry))
 
 
+@pytest.mark.parametrize(
+    ("agent", "has_reconnected", "window", "is_kept"),
+    [
+        (PYTHON, True, NEVER, True),
+        (PYTHON, False, NEVER, False),
+        (PYTHON, True, 0, False),
+        (GO, True, NEVER, False),
+    ],
+)
+async def test_a_python_client_that_closes_right_after_reconnecting_keeps_its_instance_for_a_while(
+    registry, server, monkeypatch, agent, has_reconnected, window, is_kept
+):
+    monkeypatch.setattr(stream_table, "SECOND_RECONNECTION_WINDOW", window)
+    monkeypatch.setattr(stream_table, "PYTHON_REGISTRATION_WAIT", 2.0)
+    if has_reconnected:
+        async with connected(registry.server.grpc_port, clientVersion=agent) as old:
+            await old.register(1)
+            await rebalance(server)
+            await until(lambda: not len(server))
+    async with connected(registry.server.grpc_port, clientVersion=agent) as client:
+        await client.register(1)
+        await client.call.done_writing()
+        await until(lambda: not len(server))
+    assert count_instances(registry) == is_kept
+    await until(lambda: not count_instances(registry))
+
+
 async def test_the_instance_of_a_java_client_that_has_registered_again_is_never_removed(
     registry, server, monkeypatch
 ):
