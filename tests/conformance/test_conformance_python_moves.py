@@ -20,7 +20,9 @@ async def test_a_disk_cache_from_another_server_is_replaced(
     for clients, port in ((own_clients, 1), (new_clients, 2)):
         caller = await clients.start_client("python", cache=str(tmp_path / "cache"))
         await caller.subscribe(service)
-        await caller.sees_ports(service, port)
+        # Do not wait, because any later change would repair the list.
+        assert [host["port"] for host in await caller.select(service)] == [port]
+        await caller.sees_ports(service, port)  # The SDK writes its cache before it calls a listener.
         await caller.close()
 
 
@@ -52,5 +54,6 @@ async def test_an_instance_stays_while_its_client_reconnects_twice_to_other_repl
         ]
 
     # The next registration replaces the instance that was kept.
-    await client.register(service, entry(1))
-    await three.wait_for_instances_on_all(service, lambda seen: [i["metadata"] for i in seen] == [{}])
+    again = {"restored": "twice"}
+    await client.register(service, entry(1, metadata=again))
+    await three.wait_for_instances_on_all(service, lambda seen: [i["metadata"] for i in seen] == [again])
