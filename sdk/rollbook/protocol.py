@@ -131,12 +131,19 @@ class Beat(Frame, frozen=True, kw_only=True):
         down: Entries whose application is unhealthy.
         entries: Entries to register if the registry does not have them. No confirmation is sent.
         failure: Why the health check of the ``down`` entries failed.
+        closed_ports: Ports of ``down`` entries on which nothing listens. While a port is in this list, its
+            pod's readiness probe cannot make it healthy.
     """
 
     term: int
     down: list[EntryRef] = []
     entries: list[Entry] = []
     failure: str = ""
+    closed_ports: list[int] = []
+
+
+def describe_closed_port(port: int) -> str:
+    return f"nothing is listening on port {port}"
 
 
 class Release(Frame, frozen=True, kw_only=True):
@@ -448,8 +455,9 @@ class Attached(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
         accepts_failures: Whether heartbeats may include ``failure``.
         accepts_pod_status: Whether the operator may send ``podstatus``.
         accepts_pod_details: Whether ``podstatus`` may include ``details``.
+        accepts_closed_ports: Whether heartbeats may include ``closed_ports``.
 
-    The four ``accepts_`` fields are always true, so a client can ignore them. The registry must still send
+    The other ``accepts_`` fields are always true, so a client can ignore them. The registry must still send
     them, because version 1 of the protocol lets a client withhold that data when a field is missing.
     """
 
@@ -464,6 +472,7 @@ class Attached(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
     accepts_failures: bool = False
     accepts_pod_status: bool = False
     accepts_pod_details: bool = False
+    accepts_closed_ports: bool = False
 
 
 class Done(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import subprocess
 import sys
 
@@ -12,6 +13,7 @@ from tests.support import timeouts
 from tests.support.kubernetes.chart_renderer import OLDEST_REVISION, ROOT
 from tests.support.kubernetes.rollbook_processes import Sidecar, pod_at, until
 from tests.support.network.ports import free_port
+from tests.support.platforms.markers import requires_proc
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
 from tests.support.timeouts import NEVER, TIMEOUT
 
@@ -146,6 +148,34 @@ async def test_a_sidecar_registers_reports_failures_and_receives_changes(older, 
         assert sidecar.process.returncode == 0
         assert [entry for entry in sidecar.log if entry["level"] == "error"] == []
         assert registry.logged_errors() == []
+
+
+@requires_proc
+async def test_a_replica_of_the_oldest_revision_follows_a_port_that_reopens(oldest, launcher, tmp_path):
+    port, session_ports, secret = free_port(), [free_port(), free_port()], tmp_path / "secret"
+    secret.write_text("shared by both replicas")
+    peers = ",".join(f"{n}=127.0.0.1:{each}" for n, each in enumerate(session_ports))
+    flags = f"--peers={peers}", f"--peer-secret-file={secret}"
+    current, older = (
+        make_registry(tmp_path / str(n), *flags, f"--ordinal={n}", f"--session-port={each}")
+        for n, each in enumerate(session_ports)
+    )
+    pod = Entry(service="orders", ip="127.0.0.1", port=port, owner="uid-1", ready=True, probed=True)
+    variables = {"SERVICE": "orders", "IP": pod.ip, "PORTS": str(port), "OWNER": pod.owner, "LINGER": "0"}
+    async with (
+        current,
+        oldest(older),
+        Client(current.address, kind="operator") as operator,
+        operator.register(pod),
+        Sidecar(current.address, launcher.http, **variables),
+        Client(older.address) as caller,
+    ):
+        orders = await caller.subscribe("orders")
+        await timeouts.until(lambda: [each.healthy for each in orders.view.instances] == [False])
+        with socket.socket(type=socket.SOCK_DGRAM) as application:
+            application.bind((pod.ip, port))
+            await timeouts.until(lambda: [each.healthy for each in orders.view.instances] == [True])
+        assert current.logged_errors() == older.logged_errors() == []
 
 
 async def test_the_oldest_sdk_registers_and_receives_changes(prelude, tmp_path):

@@ -131,12 +131,13 @@ def test_stored_author_and_pod_apply_only_to_their_own_change(fields, expected):
     assert (rewritten.record, msgspec.json.decode(rewritten.value)["later"]) == (stored, 1)
 
 
-@pytest.mark.parametrize("machine", [None, (), ("192.0.2.5", "fd01::1")])
-def test_private_to_is_stored_and_replicated_but_not_digested(machine):
+@pytest.mark.parametrize(
+    "added", [{}, {"private_to": ()}, {"private_to": ("192.0.2.5", "fd01::1")}, {"port_closed": True}]
+)
+def test_optional_entry_fields_are_stored_and_replicated_but_not_digested(added):
     # An empty tuple means private to an unidentified machine, so it must stay distinct from None.
     shared = format_samples.RECORDS[1]
-    record = msgspec.structs.replace(shared, private_to=machine)
-    added = {} if machine is None else {"private_to": machine}
+    record = msgspec.structs.replace(shared, **added)
     assert msgspec.to_builtins(record) == msgspec.to_builtins(shared) | added
     write = msgspec.structs.replace(format_samples.WRITE, put=[record])
     snapshot = b"".join(snapshot_format.encode_snapshot(HEADER, leases=[(1, write)], pods=PODS))

@@ -17,6 +17,11 @@ PRIVATE_INSTANCES_NOTE: Final = gettext_noop(
     "Private instances receive calls only from their own machines. If they should be shared, add their "
     "network to --shared-networks (registry.sharedNetworks in the chart)."
 )
+UNIDENTIFIED_MACHINE_REASON: Final = gettext_noop(
+    "no caller receives it, because it is private and none of its addresses identifies a machine. Many "
+    "machines share addresses such as localhost and Docker's 172.17.0.x to 172.31.0.x, so make the instance "
+    "and its callers use a unique address, such as the machine's VPN address"
+)
 
 
 class PrivateListing(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import structlog
 
 from rollbook.model.identifiers import format_url_host, strip_zone
+from rollbook.protocol import describe_closed_port
 from rollbook_common.net.application_health import check_http_health, check_tcp_health
-from rollbook_common.net.closed_ports import describe_closed_port
 from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_sidecar import settings_formats
@@ -30,6 +30,13 @@ log = structlog.get_logger("rollbook.sidecar")
 
 _REFUSED: Final = os.strerror(errno.ECONNREFUSED)
 _UDP_SOCKET_TABLES: Final = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
+
+
+class ClosedPortFailure(str):
+    """The reason for a failed check of a port that nothing in the pod uses."""
+
+    __slots__ = ("port",)
+    port: int
 
 
 class HealthCheckTarget(NamedTuple):
@@ -85,7 +92,9 @@ async def _check_port(check: Callable[[str, int], Awaitable[str | None]], host: 
     for loopback in ("127.0.0.1", "::1"):
         if not await check_tcp_health(loopback, port):
             return failure
-    return describe_closed_port(port)
+    closed = ClosedPortFailure(describe_closed_port(port))
+    closed.port = port
+    return closed
 
 
 def _is_udp_port_bound(port: int) -> bool:

@@ -12,6 +12,7 @@ from rollbook import events
 from rollbook.backoff import compute_backoff
 from rollbook.model.identifiers import ServiceKey
 from rollbook_sidecar import settings_formats
+from rollbook_sidecar.lifecycle.health_checks import ClosedPortFailure
 
 if TYPE_CHECKING:
     import random
@@ -98,7 +99,10 @@ class Registrar:
     def record_check_result(self, refs: tuple[EntryRef, ...], failure: str) -> None:
         """Include the reason for a failed check in the next heartbeats. An empty reason means success."""
         self._failures[refs] = failure
-        self._client.session.check_failure = ", ".join(sorted(set(self._failures.values()) - {""}))
+        failures, session = set(self._failures.values()) - {""}, self._client.session
+        closed = {each for each in failures if isinstance(each, ClosedPortFailure)}
+        session.closed_ports = sorted(each.port for each in closed)
+        session.check_failure = ", ".join(sorted(failures - closed))
         if not failure:
             self._decided_refs.update(refs)
         elif self._is_unopened_extra_port(refs):
@@ -133,9 +137,14 @@ class Registrar:
 
     def enable_application_after(self, seconds: float) -> None:
         """Enable the entries after a delay, so that a failed restart appears unhealthy, not drained."""
-        self._enable_timer = self._schedule(
-            seconds, lambda: self._set_enabled(list(self._entries), enabled=True)
-        )
+        self._enable_timer = self._schedule(seconds, self._enable_application)
+
+    def _enable_application(self) -> None:
+        # The drain marked every entry as unhealthy. A UDP port never passes the check that would undo that,
+        # so an entry that followed the readiness probe before the drain must follow it again.
+        for ref in self._entries.keys() - self._decided_refs:
+            self._entries[ref] = msgspec.structs.replace(self._entries[ref], alive=None)
+        self._set_enabled(list(self._entries), enabled=True)
 
     def _set_enabled(self, refs: Iterable[EntryRef], *, enabled: bool) -> None:
         entries = (self._entries[ref] for ref in refs if ref in self._entries)

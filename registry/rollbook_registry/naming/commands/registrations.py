@@ -159,7 +159,14 @@ class RegistrationCommands:
             self._leases.commit_command(now)
 
     def renew_lease(
-        self, id_: LeaseId, *, term: int, down: frozenset[EntryRef], now: float, failure: str = ""
+        self,
+        id_: LeaseId,
+        *,
+        term: int,
+        down: frozenset[EntryRef],
+        now: float,
+        failure: str = "",
+        closed_ports: Collection[int] = (),
     ) -> None:
         """Record a heartbeat for all entries of a lease, marking those in ``down`` as failing.
 
@@ -180,9 +187,8 @@ class RegistrationCommands:
                 if lease_entry is not None:
                     self._entries.set_entry_down(lease, lease_entry, down=ref in down)
             lease.down = down or NO_REFS
-        if failure:
-            self._entries.set_failure(lease, failure)
-            self._entries.confirm_closed_ports(lease, now)
+        if down:
+            self._entries.record_failures(lease, failure, frozenset(closed_ports), now)
         self._leases.commit_command(now)
         # Raise only after renewing the remaining entries, because a draining client may send a barrier next.
         if lease.has_lost_entries:

@@ -108,6 +108,7 @@ class LeaseEntry(msgspec.Struct, gc=False, kw_only=True, eq=False):
         down: Whether the publisher reports that the application is failing, or has not checked it yet.
         failure: The publisher's reason for ``down``, such as "Connection refused".
         proven: Whether the publisher has reported the application's state at least once.
+        port_closed: Whether ``proven`` is set only for as long as the publisher reports the port as closed.
         registrant: The client that registered the entry, as described in ``registrants.py``.
         private_to: The addresses of its machine, if it was registered outside the shared networks.
         listed_alone: The resulting instance, if this is the only entry for its pod or endpoint.
@@ -127,6 +128,7 @@ class LeaseEntry(msgspec.Struct, gc=False, kw_only=True, eq=False):
     down: bool = False
     failure: str = ""
     proven: bool = True
+    port_closed: bool = False
     silent: bool = False
     orphan: bool = False
     registrant: str = ""
@@ -304,6 +306,7 @@ class EntryRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defa
     silent: bool = False
     registrant: str = ""
     private_to: tuple[str, ...] | None = None
+    port_closed: bool = False
 
 
 class LeaseWrite(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
@@ -385,6 +388,7 @@ def make_entry_record(lease_entry: LeaseEntry) -> EntryRecord:
         down=lease_entry.down,
         failure=lease_entry.failure,
         proven=lease_entry.proven,
+        port_closed=lease_entry.port_closed,
         silent=lease_entry.silent,
         registrant=registrant,
         private_to=lease_entry.private_to,

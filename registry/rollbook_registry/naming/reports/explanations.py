@@ -12,10 +12,10 @@ import xxhash
 
 from rollbook.model.digest import format_digest
 from rollbook.phrases import Phrase
+from rollbook_common.api.private_instances import UNIDENTIFIED_MACHINE_REASON
 from rollbook_common.api.responses import EntryExplanation, InstanceExplanation, OverrideExplanation
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_common.nacos_client.copy_marks import get_origin
-from rollbook_common.net.closed_ports import select_port_failures
 from rollbook_registry.naming.model.leases import CHECK_FAILURE_KEY, LeaseEntry
 from rollbook_registry.naming.model.merge import (
     MergeDecision,
@@ -104,9 +104,10 @@ def explain_with_reasons(
 def _describe_privacy(catalog: Catalog, ref: EntryRef) -> Phrase:
     private = catalog.services.find_private(ref.service_key, ref.key)
     addresses = ", ".join(dict.fromkeys(ip for each in private for ip in each.machine.addresses))
+    if not addresses:
+        return Phrase(UNIDENTIFIED_MACHINE_REASON)
     return Phrase(
-        "it is private to %(machine)s, because it is outside the shared networks",
-        machine=addresses or Phrase("an unidentified machine"),
+        "it is private to %(machine)s, because it is outside the shared networks", machine=addresses
     )
 
 
@@ -236,7 +237,6 @@ def _describe_rule(ref: EntryRef, listed: Instance, decisions: list[MergeDecisio
         failure = _find_check_failure(entries)
     elif rule in {MergeRule.APPLICATION_DOWN, MergeRule.UNPROVEN, MergeRule.UNPROBED, MergeRule.PROBED}:
         failure = next((e.failure for e in entries if e.failure and e.ref.port == listed.port), "")
-        failure = select_port_failures(failure, listed.port)
         rule = MergeRule.APPLICATION_DOWN if failure and not listed.alive else rule
     if failure:
         return Phrase("%(reason)s (%(failure)s)", reason=rule.describe(), failure=failure.replace(";", ","))

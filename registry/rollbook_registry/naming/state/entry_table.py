@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Final
 
+from rollbook.protocol import describe_closed_port
 from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE
-from rollbook_common.net.closed_ports import reports_closed_port
 from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason, PodReported
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings, silence_limits
 from rollbook_registry.naming.model.leases import EntryInterner, EntryRecord, Lease, LeaseEntry
@@ -97,6 +97,10 @@ class EntryTable:
             down=entry.alive is not True,
             proven=entry.alive is not None,
         )
+        if old is not None and old.port_closed and entry.alive is None:
+            # A sidecar registers again when it reconnects, but only its heartbeats report closed ports.
+            lease_entry.proven = lease_entry.port_closed = True
+            lease_entry.failure = old.failure
         lease.owner = lease.owner or ("" if lease.kind.is_operator else entry.owner)
         return lease_entry
 
@@ -121,6 +125,7 @@ class EntryTable:
             down=record.down,
             failure=record.failure,
             proven=record.proven,
+            port_closed=record.port_closed,
             silent=record.silent,
             orphan=lease.orphan,
             registrant=sys.intern(record.registrant),
@@ -193,30 +198,36 @@ class EntryTable:
         if lease_entry.down != down:
             lease_entry.down = down
             lease_entry.failure = ""
-            lease_entry.proven = True
+            lease_entry.proven, lease_entry.port_closed = True, False
             reason = EventReason.APPLICATION_DOWN if down else EventReason.APPLICATION_UP
             self.record_entry_change(lease, lease_entry, reason)
 
-    def set_failure(self, lease: Lease, failure: str) -> None:
+    def record_failures(self, lease: Lease, failure: str, closed_ports: frozenset[int], now: float) -> None:
         """Record why a lease's entries are down. The reason is replicated but not pushed to subscribers."""
-        for lease_entry in map(lease.find_entry, lease.down):
-            if lease_entry is not None and lease_entry.failure != failure:
-                lease_entry.failure = failure
+        for lease_entry in filter(None, map(lease.find_entry, lease.down)):
+            is_closed = lease_entry.ref.port in closed_ports
+            reason = describe_closed_port(lease_entry.ref.port) if is_closed else failure
+            if lease_entry.failure != reason:
+                lease_entry.failure = reason
                 self._pending_writes.mark_entry_changed(lease, lease_entry.ref)
+            self._update_closed_port(lease, lease_entry, now, is_closed=is_closed)
 
-    def confirm_closed_ports(self, lease: Lease, now: float) -> None:
-        """Stop trusting the readiness probe for any port that is still closed after its pod became ready.
+    def _update_closed_port(
+        self, lease: Lease, lease_entry: LeaseEntry, now: float, *, is_closed: bool
+    ) -> None:
+        """Overrule the readiness probe for as long as a port stays closed after its pod became ready.
 
         A sidecar cannot tell a wrong port from a slow start, because it does not know when its pod is ready.
         """
-        for lease_entry in map(lease.find_entry, lease.down):
-            if lease_entry is None or lease_entry.proven:
-                continue
-            ref = lease_entry.ref
-            is_closed = reports_closed_port(lease_entry.failure, ref.port)
-            if is_closed and has_settled_readiness(ref, self._groups.get_entries(ref.owner), now):
-                lease_entry.proven = True
+        ref = lease_entry.ref
+        if is_closed and not lease_entry.proven:
+            if has_settled_readiness(ref, self._groups.get_entries(ref.owner), now):
+                lease_entry.proven = lease_entry.port_closed = True
                 self.record_entry_change(lease, lease_entry, EventReason.APPLICATION_DOWN)
+        elif lease_entry.port_closed and not is_closed:
+            # The port is in use but its check still fails, as it always does for UDP or behind a mesh proxy.
+            lease_entry.proven = lease_entry.port_closed = False
+            self.record_entry_change(lease, lease_entry, EventReason.APPLICATION_UP)
 
     def record_entry_change(self, lease: Lease, lease_entry: LeaseEntry, reason: EventReason) -> None:
         self.record_entry_event(lease_entry, reason)

@@ -65,6 +65,9 @@ class SessionState:
         """The error with which the registry rejected the lease, if any."""
         self.check_failure = ""
         """Why the application's health check is failing. Heartbeats report it while an entry is down."""
+        self.closed_ports: list[int] = []
+        """The ports on which nothing listens. ``check_failure`` covers only the other ports."""
+        self._accepts_closed_ports = False
         self._last_heartbeat = 0.0
         self._outbox = Outbox()
         self._pods = PodReports(self._outbox)
@@ -241,6 +244,7 @@ class SessionState:
         self.attached = True
         self.term = frame.term
         self.heartbeat_interval = frame.beat_interval
+        self._accepts_closed_ports = frame.accepts_closed_ports
         self._last_heartbeat = now
         if frame.boot != self.boot:
             if self.boot:
@@ -255,8 +259,13 @@ class SessionState:
     def _send_heartbeat(self, now: float) -> None:
         self._last_heartbeat = now
         down = self.registrations.list_down()
-        failure = self.check_failure if down else ""
-        self._outbox.frames.append(protocol.Beat(term=self.term, down=down, failure=failure))
+        failure, closed_ports = (self.check_failure, self.closed_ports) if down else ("", [])
+        if closed_ports and not self._accepts_closed_ports:
+            # The registry would reject the field, so describe the ports along with the other failures.
+            reasons = [failure, *map(protocol.describe_closed_port, closed_ports)]
+            failure, closed_ports = ", ".join(filter(None, reasons)), []
+        heartbeat = protocol.Beat(term=self.term, down=down, failure=failure, closed_ports=closed_ports)
+        self._outbox.frames.append(heartbeat)
 
     def _send_pending_changes(self) -> None:
         """Send the queued changes, or attach the lease if there are changes and it is not attached."""

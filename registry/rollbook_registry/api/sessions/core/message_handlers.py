@@ -521,6 +521,7 @@ class RegistrySession:
                 accepts_failures=True,
                 accepts_pod_status=operator,
                 accepts_pod_details=operator,
+                accepts_closed_ports=True,
             )
         )
 
@@ -622,11 +623,17 @@ class RegistrySession:
         if frame.down:
             failure = clean_reason(frame.failure)
             _check_item_count(frame.down)
+            _check_item_count(frame.closed_ports, "closed_ports")
             down = frozenset(check_entry_ref(ref, f"down[{n}].") for n, ref in enumerate(frame.down))
         try:
             self._registry.apply(
                 lambda c, now: c.registrations.renew_lease(
-                    lease, term=frame.term, down=down, now=now, failure=failure
+                    lease,
+                    term=frame.term,
+                    down=down,
+                    now=now,
+                    failure=failure,
+                    closed_ports=frame.closed_ports,
                 )
             )
         except Problem as problem:
