@@ -37,7 +37,11 @@ from rollbook_cli.services.timeline import format_latest_changes, format_suspect
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.failures import POD_PROBLEMS, Failure
 from rollbook_common.api.outages import OutageReport
-from rollbook_common.api.private_instances import MISSING_NETWORK_ADVICE, PrivateInstanceReport
+from rollbook_common.api.private_instances import (
+    MISSING_NETWORK_ADVICE,
+    UNIDENTIFIED_MACHINE_REASON,
+    PrivateInstanceReport,
+)
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvents
 from rollbook_common.api.timeline import Suspects
 from rollbook_common.program.tables import format_table, make_visible
@@ -147,6 +151,8 @@ def _format_private_instances(report: PrivateInstanceReport) -> str:
         machine = ", ".join(each.private_to) or "an unidentified machine"
         source = each.source and f", connected from {each.source}"
         lines.append(f"{each.instance.key}: {state}, private to {machine}{source}")
+        if not each.private_to:
+            lines.append(f"  {UNIDENTIFIED_MACHINE_REASON}")
     if report.total > len(report.instances):
         lines.append(f"... and {report.total - len(report.instances)} more")
     if report.may_lack_network:

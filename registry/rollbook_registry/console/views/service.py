@@ -5,7 +5,11 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_common.api.private_instances import MISSING_NETWORK_ADVICE, PrivateInstanceReport
+from rollbook_common.api.private_instances import (
+    MISSING_NETWORK_ADVICE,
+    UNIDENTIFIED_MACHINE_REASON,
+    PrivateInstanceReport,
+)
 from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.console.text.translation import gettext, ngettext
 from rollbook_registry.console.views.event_texts import describe_event, group_events
@@ -109,6 +113,7 @@ class ServiceView(NamedTuple):
     elsewhere: list[ServiceKey]
     counts: list[tuple[int, int]]
     private: PrivateInstanceReport
+    unidentified_reason: str
     network_advice: str
     topology: Topology | None = None
     suspects: Suspects | None = None
@@ -185,6 +190,7 @@ def build_service_view(
         latest_changes=suspects.latest_changes if suspects else (),
         outage=outage,
         private=private,
+        unidentified_reason=gettext(UNIDENTIFIED_MACHINE_REASON),
         network_advice=gettext(MISSING_NETWORK_ADVICE) if private.may_lack_network else "",
         verdict=ngettext(
             "%(verdict)s %(offline)s is offline.",

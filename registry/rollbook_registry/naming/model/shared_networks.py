@@ -36,6 +36,13 @@ _VIRTUAL_ADAPTER: Final = re.compile(
 )
 """Matches the default addresses of hypervisors, WSL, a VirtualBox guest, and tunneling proxies."""
 
+_OWN_MACHINE_NAME: Final = re.compile(
+    r"(.+\.)?localhost[46]?(\.localdomain[46]?)?|ip6-(localhost|loopback)"
+    r"|.+\.docker\.internal|docker\.for\.\w+\.host\.internal"
+    r"|host\.(containers|lima|orb|rancher-desktop|minikube|k3d)\.internal"
+)
+"""Matches the names that mean "this machine" or "the host of this container" wherever they are resolved."""
+
 
 class Machine(NamedTuple):
     """The address from which a client connects, and the addresses that it reports or registers."""
@@ -109,7 +116,9 @@ class SharedNetworks:
         # The registry does not resolve host names. If the entry has one, use the client's address instead.
         is_name = _parse_address(entry.ip) is None
         location = next(iter(addresses), source) if is_name else entry.ip
-        if not self.is_outside(namespace, location):
+        # A name such as localhost is never shared, even if the client connects through a listed proxy.
+        means_own_machine = _OWN_MACHINE_NAME.fullmatch(entry.ip.lower().removesuffix("."))
+        if not (means_own_machine or self.is_outside(namespace, location)):
             return None
         # Many machines have the same virtual address, such as 192.168.56.1. That is harmless if the client
         # connects from one of its own addresses. Otherwise, the source may be a NAT, so keep a virtual

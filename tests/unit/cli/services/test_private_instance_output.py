@@ -46,6 +46,19 @@ async def test_private_instances_are_shown_and_can_be_taken_offline(registry, ru
         assert "offline, private to" in (await run("describe", "orders"))[1]
 
 
+@pytest.mark.parametrize(("ip", "is_unidentified"), [("172.20.0.55", True), ("172.20.1.55", False)])
+async def test_an_instance_that_no_caller_receives_is_explained(registry, run, ip, is_unidentified):
+    async with connected(registry.server.grpc_port, client_ip=ip) as laptop:
+        await laptop.register(80, ip=ip)
+        page = "/console/services/public/DEFAULT_GROUP/orders"
+        texts = [await registry.text(page), await registry.text(f"{page}/instances/{ip}:80")]
+        texts += [(await run(command, "orders"))[1] for command in ("describe", "explain")]
+        for text in texts:
+            words = " ".join(text.lower().split())
+            assert ("no caller receives it" in words) == is_unidentified
+            assert ("172.17.0.x to 172.31.0.x" in words) == is_unidentified
+
+
 async def run_doctor(registry, run):
     return " ".join((await run("doctor", "--session-port", str(registry.server.session_port)))[1].split())
 

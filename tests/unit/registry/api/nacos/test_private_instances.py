@@ -100,6 +100,33 @@ def test_the_machine_of_a_registration(fields, reported, registrant, expected):
 
 
 @pytest.mark.parametrize(
+    "host",
+    [
+        *("localhost", "LocalHost.", "orders.localhost", "localhost.localdomain", "ip6-localhost"),
+        *("host.docker.internal", "gateway.docker.internal", "docker.for.mac.host.internal"),
+        *("host.containers.internal", "host.lima.internal", "host.minikube.internal"),
+        *("127.0.0.1", "::1", "::ffff:127.0.0.1", "0.0.0.0", "::"),
+    ],
+)
+def test_a_host_that_means_the_own_machine_is_private_even_through_a_listed_proxy(host):
+    networks = SharedNetworks(NETWORKS)
+    for reported, expected in {"": (), CONTAINER: (), "10.1.1.1": (), WIFI: (WIFI,)}.items():
+        assert networks.find_private_addresses(an_entry(ip=host), "10.0.0.9", reported) == expected
+
+
+@pytest.mark.parametrize("host", ["localhost.example.com", "notlocalhost", "host.corp.internal"])
+def test_a_similar_host_name_is_shared_through_a_listed_proxy(host):
+    assert SharedNetworks(NETWORKS).find_private_addresses(an_entry(ip=host), "10.0.0.9", "") is None
+
+
+@pytest.mark.parametrize("host", ["localhost", "host.docker.internal"])
+async def test_pods_do_not_receive_a_laptops_local_name(registry, join, host):
+    laptop = await join(registry, CONTAINER, source=SERVER)
+    await laptop.register(2, ip=host)
+    assert await query(await join(registry, "10.0.0.2", source=SERVER)) == [1]
+
+
+@pytest.mark.parametrize(
     "item",
     ["10.0.0.0/8", "test=", "=10.0.0.0/8", "a b=::/0", "test=10.0.0.1/8", "test=10.244.0.0", "test=fd00::"],
 )
