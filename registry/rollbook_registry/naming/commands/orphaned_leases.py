@@ -42,6 +42,8 @@ class OrphanCommands:
             if lease.orphan:
                 self._leases.set_orphaned(lease, orphan=False)
                 self._events.append(LeaseChanged(lease.id, lease.term, EventReason.ADOPTED))
+                # A lease from the snapshot is not written again if it is unchanged.
+                self._superseded.remove_superseded_entries(lease, lease.entries.values(), now)
         self._leases.commit_command(now)
 
     def take_over_operators(self, origin: int, now: float) -> None:

@@ -13,6 +13,7 @@ from rollbook_registry.naming.model.merge import GroupKey, group_key
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.model.leases import Lease, LeaseEntry
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
@@ -63,6 +64,20 @@ class SupersededEntries:
         for lease_entry in outdated:
             self._entries.remove_lease_entry(lease, lease_entry, EventReason.SUPERSEDED, now)
         return bool(outdated)
+
+    def remove_entries_of_moved_clients(self, ids: Iterable[LeaseId], now: float) -> None:
+        """Remove the entries of restored leases whose replacements reached this replica before they did."""
+        for id_ in ids:
+            lease = self._leases.by_id.get(id_)
+            if lease is None or lease.origin != self._leases.ordinal or lease.holder is not None:
+                continue
+            if (
+                lease.kind.has_connection
+                and self.remove_outdated_entries(lease, now)
+                and not lease.has_entries
+            ):
+                self._leases.remove_lease(lease, EventReason.SUPERSEDED, now)
+        self._leases.commit_command(now)
 
     def remove_unclaimed_entries(self, origin: int, now: float) -> None:
         """Remove entries that still await a successor after all writes from their replica have arrived."""

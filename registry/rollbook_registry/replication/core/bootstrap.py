@@ -277,6 +277,7 @@ class Bootstrap:
         return self._saved_streams or {}
 
     def _restore_own_leases(self, writes: list[LeaseWrite], now: float) -> None:
+        writes = [write for write in writes if not self._has_ended_since_restore(write)]
         unknown = [write.id for write in writes if self._catalog.get_lease(write.id) is None]
         self._catalog.restoration.restore_leases(
             [(self._membership.ordinal, write) for write in writes], (), now
@@ -285,6 +286,12 @@ class Bootstrap:
             lease = self._catalog.get_lease(id_)
             if lease is not None:
                 self._restored_leases[id_] = lease.last_heartbeat
+        self._catalog.superseded.remove_entries_of_moved_clients([write.id for write in writes], now)
+
+    def _has_ended_since_restore(self, write: LeaseWrite) -> bool:
+        """Return whether a lease was restored from one copy, and has ended before this copy arrived."""
+        ended = self._catalog.ended_leases.ended_term(write.id)
+        return write.id in self._restored_leases and ended is not None and write.term <= ended
 
     def _change_rank(self, rank: ReplicaRank, reason: ReadinessReason, now: float) -> None:
         if not self.rank.serves:
@@ -341,6 +348,9 @@ class Bootstrap:
             return
         if origin == self._membership.ordinal:
             self._finish_own_leases(transfer.rank, now)
+        elif origin == source:
+            # The peer has confirmed its leases in our snapshot, which were restored as orphans.
+            self._catalog.orphans.mark_replica_back(origin, now)
         del transfer.origins[0]
         if transfer.origins:
             is_own = transfer.origins[0] == self._membership.ordinal

@@ -1122,6 +1122,85 @@ def new_cluster(net):
     return net
 
 
+def list_leases_at_endpoint(net):
+    """Return, for each replica, the leases that contain the instance on port 9."""
+    found = (
+        r.catalog.registrations.find_registrations(an_entry(9).ref, include_operators=True)
+        for r in net.replicas.values()
+    )
+    return [[registration.lease for registration in registrations] for registrations in found]
+
+
+def register_as(replica, kind, lease):
+    """Register the instance on port 9 as a client of the given kind would, and return its lease."""
+    entry, now, catalog = an_entry(9), replica.net.now, replica.catalog
+    if kind is LeaseKind.HTTP:
+        lease = http_lease_id(entry)
+        replica.do(lambda _: catalog.http_instances.register_http_instance(lease, entry, term=0, now=now))
+        return lease
+    epoch = catalog.operators.epoch + 1
+    catalog.registrations.attach_lease(lease, kind=kind, term=0, holder=lease, now=now, epoch=epoch)
+    replica.do(lambda _: catalog.registrations.register_entries(lease, [entry], now))
+    if kind is LeaseKind.OPERATOR:
+        replica.do(lambda _: catalog.registrations.complete_operator_sync(lease, now))
+    return lease
+
+
+@pytest.mark.parametrize("moves_to", [1, 2])
+@pytest.mark.parametrize("history", ["saved", "unsaved", "saved-with-successor", "known-to-one-peer"])
+@pytest.mark.parametrize(
+    "kind", [LeaseKind.CONNECTION, LeaseKind.SESSION, LeaseKind.OPERATOR, LeaseKind.HTTP]
+)
+def test_a_restart_after_a_cold_start_does_not_revive_a_client_that_moved(
+    new_cluster, kind, history, moves_to
+):
+    net = new_cluster
+    old, other = net.replicas[0], net.replicas[moves_to]
+    saved = saved_state(old)
+    if history == "known-to-one-peer":
+        net.cut = {(0, moves_to)}
+        # Another client advances that peer's counter past the registration that it misses.
+        other.register("c", an_entry(1))
+    register_as(old, kind, "old")
+    net.deliver()
+    if history == "saved":
+        saved = saved_state(old)
+    if history == "saved-with-successor":
+        # The replica does not notice that the client's first connection has broken.
+        lease = register_as(other, kind, "new")
+        net.deliver()
+        saved = saved_state(old)
+    net.kill(0, seen=True)
+    net.cut.clear()
+    if history != "saved-with-successor":
+        lease = register_as(other, kind, "new")
+    net.start(0, boot="0.2", saved=saved)
+    net.run(10.0)
+    assert {r.distro.rank for r in net.replicas.values()} == {ReplicaRank.PROVISIONAL}
+    assert list_leases_at_endpoint(net) == [[lease]] * 3
+    other.do(lambda r: r.catalog.registrations.deregister_entries(lease, [an_entry(9).ref], net.now))
+    net.deliver()
+    assert [set(r.instances) for r in net.replicas.values()] == [{1, 2}] * 3
+
+
+def test_a_second_copy_does_not_restore_a_lease_whose_successor_has_deregistered(new_cluster):
+    net = new_cluster
+    old, other, _ = net.replicas.values()
+    register_as(old, LeaseKind.CONNECTION, "old")
+    net.deliver()
+    saved = saved_state(old)
+    net.kill(0, seen=True)
+    register_as(other, LeaseKind.CONNECTION, "new")
+    again = net.start(0, boot="0.2", saved=saved)
+    # The restarted replica merges one peer's copy of its leases in each tick.
+    while again.catalog.get_lease("new") is None:
+        net.run(0.25)
+    other.do(lambda r: r.catalog.registrations.release_lease("new", net.now))
+    net.deliver()
+    net.run(5.0)
+    assert list_leases_at_endpoint(net) == [[]] * 3
+
+
 def test_newer_peer_snapshots_are_applied_before_a_replica_is_ready(new_cluster):
     first, *others = new_cluster.replicas.values()
     older = saved_state(first)
