@@ -131,6 +131,10 @@ class RecordWriter:
 
     # --- persistent instances --------------------------------------------------------------------------
 
+    async def catch_up(self) -> None:
+        """Wait for the other replicas' records, so that a deregistration finds an instance that is new."""
+        await self._record_service.catch_up()
+
     def find_persistent_instance(self, ref: EntryRef) -> PersistentInstance | None:
         return self._records.persistent_instances.get(ref)
 

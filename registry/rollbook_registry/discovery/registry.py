@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
 import secrets
@@ -50,7 +51,7 @@ from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPre
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import AsyncIterator, Callable, Collection
     from typing import Protocol
 
     from rollbook.model import Entry, EntryRef
@@ -66,6 +67,8 @@ if TYPE_CHECKING:
         async def remove_at_origins(
             self, registrations: Collection[Registration], reason: EventReason
         ) -> None: ...
+
+        async def exchange_writes(self) -> None: ...
 
         def serving_replicas(self) -> set[int]: ...
 
@@ -331,10 +334,25 @@ class Registry:
         The removal is not journaled until :meth:`commit`, so that the removals of one event loop iteration
         share a write. The HTTP fast path commits before it sends any response.
         """
+        if self.other_replicas is not None:
+            return False  # The caller must use `order_across_replicas`.
         if not self.catalog.single_entries.deregister_single_entry(lease, ref, self.now()):
             return False
         self._dispatch_events(commit=False)
         return True
+
+    @contextlib.asynccontextmanager
+    async def order_across_replicas(self) -> AsyncIterator[None]:
+        """Order a deregistration after all earlier requests to any replica, and before all later ones.
+
+        A plain HTTP client can send each request to a different replica, faster than the writes spread.
+        Timestamps could not order such requests, because clocks differ by more than the time between them.
+        """
+        if self.other_replicas is not None:
+            await self.other_replicas.exchange_writes()
+        yield
+        if self.other_replicas is not None:
+            await self.other_replicas.exchange_writes()
 
     def commit(self) -> None:
         for flush in self.commit_listeners:

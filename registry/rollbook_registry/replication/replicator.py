@@ -449,6 +449,16 @@ class Replication:
             self._message_received.clear()
             await wait_for_event(self._message_received, self._config.ping_interval)
 
+    async def exchange_writes(self) -> None:
+        """Wait until this replica has the earlier writes of its peers, and they have its earlier writes.
+
+        A replica sends its pending writes before any query or response, and a connection delivers messages in
+        order. One round trip of any query is therefore enough, and this uses the cheapest one. A peer that
+        does not respond within ``peer_timeout`` is treated as lost.
+        """
+        self._replicate_recorded_writes()
+        await self.ask_notification_failures(timeout=self._config.peer_timeout)
+
     async def ask_config_clients(
         self, key: ConfigKey, *, limit: int, timeout: float
     ) -> dict[int, ListeningReport | None]:

@@ -104,6 +104,10 @@ class EntryTable:
         lease.owner = lease.owner or ("" if lease.kind.is_operator else entry.owner)
         return lease_entry
 
+    def advance_order(self, order: int) -> None:
+        """Rank all later registrations after the registration with the given ``order``."""
+        self._order = max(self._order, order)
+
     def entry_from_record(
         self, lease: Lease, record: EntryRecord, old: LeaseEntry | None, now: float
     ) -> LeaseEntry:

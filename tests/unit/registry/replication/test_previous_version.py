@@ -88,6 +88,12 @@ async def test_both_versions_share_an_encrypted_store_and_answer_each_other(sour
                 assert (clients["disconnects"], clients.get("silent_replicas", [])) == ({}, [])
                 assert not (await ask("GET", "/services/orders/split-callers")).get("missing_replicas")
 
+            # The previous version responds to the query that orders a deregistration.
+            nacos_instance = "/nacos/v2/ns/instance?serviceName=users&ip=10.0.0.8&port=80"
+            await send("POST", nacos_instance)
+            await send_to_current("DELETE", nacos_instance)
+            assert (await send("GET", "/services/users"))["instances"] == []
+
             # The previous version has turned the lock file into a directory.
             await until((tmp_path / "replica-1" / "lock").is_dir)
         (last,) = await cluster.ready(1)

@@ -91,7 +91,7 @@ class PersistentInstancesApi:
         """
         ref = parameters.build_instance_ref(values)
         self._record_service.check_records_known()
-        if ref not in self._records.persistent_instances:
+        if not await self.has_persistent_instance(ref):
             raise Problem(
                 "unknown_instance", f"persistent instance {ref.key} not found in service {ref.service}"
             )
@@ -99,6 +99,11 @@ class PersistentInstancesApi:
         return web.Response(status=204)
 
     # The remaining methods are called by the handlers in `instances.py`.
+
+    async def has_persistent_instance(self, ref: EntryRef) -> bool:
+        if ref not in self._records.persistent_instances:
+            await self._record_service.confirm_current()  # Another replica may have just written it.
+        return ref in self._records.persistent_instances
 
     async def write_persistent_instance(
         self, request: ApiRequest, definition: PersistentInstance
@@ -135,7 +140,8 @@ class PersistentInstancesApi:
             deleted.append(OverrideChange(ref, None))
         if deleted:
             await self._record_service.write_records(*deleted)
-        deregistered = await self._registry.deregister_everywhere(
-            ref, include_operators=True, reason=EventReason.FORCED
-        )
+        async with self._registry.order_across_replicas():
+            deregistered = await self._registry.deregister_everywhere(
+                ref, include_operators=True, reason=EventReason.FORCED
+            )
         return deregistered or bool(deleted)

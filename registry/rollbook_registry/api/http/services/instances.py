@@ -570,12 +570,13 @@ class InstancesApi:
         else:
             permissions.check_can_act_for_owner(identity, ref.owner)
             operators = permissions.can_remove_operator_entries(identity)
-            is_own = self._is_own_instance(identity, request.client_ip, ref)
-            gone = await self._registry.deregister_everywhere(ref, include_operators=operators)
-            if gone and not (is_own and get_audited_request().is_routine):
-                audit_as("instance.remove")
-                self._registry.record_author(ref.service_key, ref.key, EventReason.DEREGISTERED)
-            if not gone and ref in self._registry.catalog.durable_records.persistent_instances:
+            async with self._registry.order_across_replicas():
+                is_own = self._is_own_instance(identity, request.client_ip, ref)
+                gone = await self._registry.deregister_everywhere(ref, include_operators=operators)
+                if gone and not (is_own and get_audited_request().is_routine):
+                    audit_as("instance.remove")
+                    self._registry.record_author(ref.service_key, ref.key, EventReason.DEREGISTERED)
+            if not gone and await self._persistent_api.has_persistent_instance(ref):
                 await self._persistent_api.delete_persistent_instance(request, ref)
                 gone = True
         if not gone:

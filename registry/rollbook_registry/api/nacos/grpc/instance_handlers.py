@@ -127,6 +127,7 @@ class NamingRequestHandlers:
             with self._context.service_persistence.reserve_service(key, ephemeral=False):
                 await self._context.record_writer.write_persistent_entry(entry)
         elif named := parse_existing_ref(key, instance.ip, instance.port, instance.cluster):
+            await self._context.record_writer.catch_up()
             ref = self._find_persistent_ref(named)
             if ref is not None:
                 await self._context.record_writer.delete_persistent_instance(ref)

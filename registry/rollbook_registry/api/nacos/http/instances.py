@@ -221,10 +221,15 @@ class InstanceHandlers:
         if ref is None:
             return
         if not parameters.get_boolean("ephemeral", default=True):
+            await self._record_writer.catch_up()
             ref = self._find_cluster_ref(ref)
             if self._record_writer.find_persistent_instance(ref) is not None:
                 await self._record_writer.delete_persistent_instance(ref)
             return
+        async with self._registry.order_across_replicas():
+            await self._deregister_ephemeral(request, ref)
+
+    async def _deregister_ephemeral(self, request: RequestContext, ref: EntryRef) -> None:
         if own := self._find_relayed_instances(request, ref):
             for each in own:
                 await self._deregister_relayed_instance(request, each)
@@ -237,7 +242,9 @@ class InstanceHandlers:
                     "the instance is not an ephemeral HTTP registration; send ephemeral=false if it is "
                     "persistent, or update it with enabled=false to stop its traffic"
                 )
-                log.warning("deregistration_ignored", service=str(key), instance=ref.key, reason=advice)
+                log.warning(
+                    "deregistration_ignored", service=str(ref.service_key), instance=ref.key, reason=advice
+                )
             return
         lease = http_lease_id(registered)
         is_own = self._registry.is_own_instance(
