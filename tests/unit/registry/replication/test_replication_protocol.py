@@ -1138,7 +1138,7 @@ def register_as(replica, kind, lease):
         lease = http_lease_id(entry)
         replica.do(lambda _: catalog.http_instances.register_http_instance(lease, entry, term=0, now=now))
         return lease
-    epoch = catalog.operators.epoch + 1
+    epoch = 1 if lease == "old" else 2
     catalog.registrations.attach_lease(lease, kind=kind, term=0, holder=lease, now=now, epoch=epoch)
     replica.do(lambda _: catalog.registrations.register_entries(lease, [entry], now))
     if kind is LeaseKind.OPERATOR:
@@ -1171,11 +1171,14 @@ def test_a_restart_after_a_cold_start_does_not_revive_a_client_that_moved(
         net.deliver()
         saved = saved_state(old)
     net.kill(0, seen=True)
-    net.cut.clear()
+    # The peers cannot catch up with each other before the restarted replica asks for their copies.
+    net.cut = {(1, 2), (2, 1)} if history == "known-to-one-peer" else set()
     if history != "saved-with-successor":
         lease = register_as(other, kind, "new")
     net.start(0, boot="0.2", saved=saved)
-    net.run(10.0)
+    net.run(7.0)
+    net.cut.clear()
+    net.run(3.0)
     assert {r.distro.rank for r in net.replicas.values()} == {ReplicaRank.PROVISIONAL}
     assert list_leases_at_endpoint(net) == [[lease]] * 3
     other.do(lambda r: r.catalog.registrations.deregister_entries(lease, [an_entry(9).ref], net.now))
