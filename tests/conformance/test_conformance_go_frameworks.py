@@ -1,4 +1,4 @@
-"""The calls that Kitex, Kratos, go-zero, and Higress make through the Go SDK, with its default settings."""
+"""Tests with Kitex and dubbo-go, and with the Go SDK calls that Kratos, go-zero, and Higress make."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from click.testing import CliRunner
+from tests.support.network.ports import free_port
 from tests.support.network.source_forwarder import forward_from
 from tests.support.registry.workloads import make_pod
 
@@ -13,7 +14,7 @@ from rollbook import Client
 from rollbook_cli.commands import main
 from rollbook_operator.core.pod_annotations import parse_annotations
 from rollbook_operator.core.pod_entries import cluster_from_zone, create_entries
-from sdks import KINDS, entry, until
+from sdks import KINDS, SdkError, entry, until
 
 GO = ["go", "go-new"]
 
@@ -45,6 +46,43 @@ def make_entries(service, port, zone, cluster=None):
 
 async def select_ports(client, service, *clusters):
     return sorted(host["port"] for host in await client.select(service, *clusters))
+
+
+async def call_provider(caller):
+    """Make one call, and return the address of the provider that responded, or ``None`` on failure."""
+    try:
+        return await caller.do("call")
+    except SdkError:
+        return None
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("framework", ["kitex", "dubbo-go"])
+async def test_a_framework_calls_nobody_while_the_last_instance_is_offline(start_registry, framework):
+    registry, clients = await start_registry()
+    port = free_port()
+    address = f"127.0.0.2:{port}"
+    decoy_connections = []
+
+    def record_connection(_reader, writer):
+        decoy_connections.append(writer.get_extra_info("peername"))
+        writer.close()
+
+    # In a pod, the caller itself often listens on 127.0.0.1 at the provider's port. dubbo-go takes the port
+    # from an instance's metadata, so a placeholder that kept the metadata would send the calls there.
+    async with await asyncio.start_server(record_connection, "127.0.0.1", port):
+        await clients.start_client(framework, service="orders", listen=address)
+        await registry.wait_for_native_instances("orders", bool)
+        caller = await clients.start_client(framework, service="orders")
+        await until(lambda: call_provider(caller), lambda provider: provider == address)
+
+        await run(registry, "offline", "orders", address)
+        await until(lambda: call_provider(caller), lambda provider: provider is None)
+        assert [await call_provider(caller) for _ in range(5)] == [None] * 5
+
+        await run(registry, "online", "orders", address)
+        await until(lambda: call_provider(caller), lambda provider: provider == address)
+    assert decoy_connections == []
 
 
 @pytest.mark.parametrize("kind", GO)

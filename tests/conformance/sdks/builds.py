@@ -266,6 +266,8 @@ BUILDS = {
         _go("go"),
         _go("go-new", "go", "new-sdk"),
         _go("go-old", "go", "old-sdk"),
+        _go("kitex"),
+        _go("dubbo-go"),
         _java("java", "2.5.1"),
         _java("java1", "1.4.8"),
         _java("java3", "3.2.1"),
@@ -316,6 +318,8 @@ BUILDS = {
 THOROUGH_BUILDS = frozenset(
     {
         "go-old",
+        "kitex",
+        "dubbo-go",
         "spring-loaders",
         "spring-ribbon",
         "spring4",
