@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
@@ -69,7 +70,7 @@ async def test_a_framework_calls_nobody_while_the_last_instance_is_offline(start
         writer.close()
 
     # In a pod, the caller itself often listens on 127.0.0.1 at the provider's port. dubbo-go takes the port
-    # from an instance's metadata, so a placeholder that kept the metadata would send the calls there.
+    # from an instance's metadata, so a placeholder that kept all of the metadata would send the calls there.
     async with await asyncio.start_server(record_connection, "127.0.0.1", port):
         await clients.start_client(framework, service="orders", listen=address)
         await registry.wait_for_native_instances("orders", bool)
@@ -78,10 +79,13 @@ async def test_a_framework_calls_nobody_while_the_last_instance_is_offline(start
 
         await run(registry, "offline", "orders", address)
         await until(lambda: call_provider(caller), lambda provider: provider is None)
-        assert [await call_provider(caller) for _ in range(5)] == [None] * 5
+        # A caller that starts now receives the placeholder in a response instead of a push.
+        callers = [caller, await clients.start_client(framework, service="orders")]
+        assert [await call_provider(each) for each in callers * 3] == [None] * 6
 
         await run(registry, "online", "orders", address)
-        await until(lambda: call_provider(caller), lambda provider: provider == address)
+        for each in callers:
+            await until(partial(call_provider, each), lambda provider: provider == address)
     assert decoy_connections == []
 
 
@@ -125,9 +129,8 @@ async def test_no_client_keeps_the_last_instance_after_it_is_taken_offline(
     seen = await caller.sees(service, lambda seen: all(host["port"] != 8080 for host in seen.hosts))
     expected = [("127.0.0.1", 1, kind in GO)] if kind in {*GO, "python", "node"} else []
     assert [(host["ip"], host["port"], host["enabled"]) for host in seen.hosts] == expected
-    if expected:
-        # Kitex keeps its old list if the SDK selects nothing.
-        assert await select_ports(caller, service) == ([1] if kind in GO else [])
+    if kind in {"python", "node"}:
+        assert await caller.select(service) == []
 
     await run(registry, "online", service, "10.20.30.40:8080")
     await caller.sees_ports(service, 8080)
