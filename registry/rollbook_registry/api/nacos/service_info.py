@@ -155,10 +155,18 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
                 enabled=is_enabled,
                 healthy=is_enabled,
                 weight=1.0 if is_enabled else 0.0,
-                metadata={name: i.metadata[name] for name in _PLACEHOLDER_KEYS if name in i.metadata},
+                metadata=_make_placeholder_metadata(i.metadata),
             )
             for i in selected
         ]
+
+
+def _make_placeholder_metadata(metadata: dict[str, str]) -> dict[str, str]:
+    kept = {name: metadata[name] for name in _PLACEHOLDER_KEYS if name in metadata}
+    if "dubbo.metadata.revision" in metadata:
+        # dubbo-go skips an instance whose revision is 0, but panics if an instance has no Dubbo metadata.
+        kept["dubbo.metadata.revision"] = "0"
+    return kept
 
 
 class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):

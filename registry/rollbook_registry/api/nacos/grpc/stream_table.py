@@ -236,7 +236,8 @@ class StreamTable:
         elif not stream.transport.was_dropped and (wait := self._find_registration_wait(connection)):
             if (lease_id := connection.lease_id) is not None:
                 asyncio.get_running_loop().call_later(wait, self._release_lease, lease_id)
-            connection.handle_connection_loss(closed_by_server=True)  # so that they stay healthy
+            # The Python client's wait is so long that its instances would otherwise become unhealthy.
+            connection.handle_connection_loss(closed_by_server=connection.has_reconnected)
         else:
             connection.handle_client_close(dropped=stream.transport.was_dropped)
 

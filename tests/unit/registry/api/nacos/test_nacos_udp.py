@@ -122,14 +122,20 @@ async def test_only_a_laptop_is_pushed_its_private_instance(start, listen):
 
 async def test_a_go_client_receives_a_placeholder_for_its_last_offline_instance(registry, listen):
     nacos, go, java = Nacos(registry), await listen(), await listen()
-    await nacos.ok("POST", "/ns/instance", **INSTANCE, port=80, metadata="kind=http,gRPC_port=81")
+    await nacos.ok(
+        "POST",
+        "/ns/instance",
+        **INSTANCE,
+        port=80,
+        metadata="kind=http,gRPC_port=81,dubbo.metadata.revision=a1",
+    )
     await subscribe(registry, java)
     query = {"serviceName": "orders", "udpPort": go.port, "headers": {"User-Agent": "Nacos-Go-Client:v1.0.1"}}
     await nacos.ok("GET", "/ns/instance/list", **query)
     await nacos.ok("PUT", "/ns/instance", **INSTANCE, port=80, enabled="false")
     await until(lambda: go.ports == {1} and java.raw and not java.ports)
     (host,) = (await nacos.ok("GET", "/ns/instance/list", **query))["hosts"]
-    assert (host["ip"], host["metadata"]) == ("127.0.0.1", {"kind": "http"})
+    assert (host["ip"], host["metadata"]) == ("127.0.0.1", {"kind": "http", "dubbo.metadata.revision": "0"})
     assert (host["enabled"], host["healthy"], host["weight"]) == (True, True, 1)
     python = {"User-Agent": "Nacos-Python-Client:v1.0.0"}
     assert (await nacos.ok("GET", "/ns/instance/list", serviceName="orders", headers=python))["hosts"] == []
