@@ -140,6 +140,9 @@ class ConfigReplacement:
         published = {outcome.key for outcome in view.outcomes if not outcome.failure}
         found = await self._center.search_configs(wanted, request.viewer)
         found = [c for c in found if not c.record.encrypted_data_key and c.key.config not in published]
+        if view.outcomes:
+            # Make room for the configurations that did not fit in the previous preview.
+            found.sort(key=lambda c: str(c.key.config) in view.excluded)
         # Configurations that cannot be changed come last, so that they cannot crowd out the others.
         refusals = {c.key: explain_refusal(self._center, request, c.key.config) for c in found[:2000]}
         changes, size = [], 0

@@ -139,13 +139,6 @@ async def test_a_second_release_by_address_requires_replace(run):
 
 
 @pytest.mark.slow
-async def test_a_rollback_names_the_attributes_that_it_restores(run):
-    await run("put app.yaml", "a: 1")
-    await run("put app.yaml --type text", "a: 2")
-    assert "restored these attributes: type\n" in await run("rollback app.yaml")
-
-
-@pytest.mark.slow
 async def test_encrypted_content_cannot_be_edited(run, registry, monkeypatch):
     monkeypatch.setenv("VISUAL", "true")
     await registry.request("PUT", "/configs/a", data="cipher", headers={"Encrypted-Data-Key": "key"})

@@ -152,8 +152,9 @@ async def test_an_undo_in_parts_keeps_its_exclusions(registry, ann, monkeypatch)
     await put(registry, "d", "host: new\n", "note=Move")
     await preview_undo(registry, ann)
     await ann.submit(**clear("a"))
-    assert list_selected(ann.form()) == "bc"
-    await ann.submit()
+    for name in "bc":
+        assert list_selected(ann.form()) == name
+        await ann.submit()
     assert list_selected(ann.form()) == ""
     assert find(registry, "a").content == b"host: new\n"
 
