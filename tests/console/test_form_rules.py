@@ -305,6 +305,12 @@ async def test_going_back_from_a_review_keeps_the_draft_and_its_base(site):
     await site.press("Review")
     assert await content.input_value() == "a: 2\nb: 1\nc: 3\n"
 
+    await site.press("Publish")
+    await site.change(publish("a.yml", text="a: 1\nb: 1\nc: 4\n"))
+    async with site.page.expect_navigation():
+        await site.page.evaluate("history.go(-2)")
+    assert await content.input_value() == "a: 1\nb: 1\nc: 4\n"
+
 
 @for_forms(lambda form: form.compatible)
 async def test_a_colleagues_change_to_another_field_is_merged(site, form):

@@ -453,7 +453,7 @@ class ConfigEditor:
         current = draft.formal if gray == FORMAL else draft.current
         base = await self._restore_seen(values, changed)
         if current is None:
-            what = Phrase("was deleted")
+            what = Phrase("was deleted") if gray == FORMAL else Phrase("was promoted or stopped")
         else:
             author = name_author(self._center, current.record, request.viewer) or Phrase("another client")
             what = Phrase(

@@ -37,14 +37,21 @@ const scrollNumbers = () => (numbers.scrollTop = text.scrollTop);
 
 const draftFields = [...text.form.elements].filter((field) => field.matches("[name]:not(button, [name=form_token])"));
 
-text.form.addEventListener("submit", () => {
+const publishedKey = `published ${location.pathname}`;
+
+text.form.addEventListener("submit", ({ submitter }) => {
   const draft = draftFields.map((field) => [field.name, field.type === "checkbox" ? field.checked : field.value]);
-  history.replaceState({ draft: Object.fromEntries(draft) }, "");
+  history.replaceState({ draft: Object.fromEntries(draft), savedAt: Date.now() }, "");
+  // Restoring a draft that has been published would invite the user to publish it again.
+  if (["publish", "propose"].includes(submitter?.value)) sessionStorage.setItem(publishedKey, Date.now());
 });
 
-if (history.state?.draft && performance.getEntriesByType("navigation")[0].type === "back_forward") {
+const hasGoneBack = performance.getEntriesByType("navigation")[0].type === "back_forward";
+if (hasGoneBack && history.state?.savedAt > Number(sessionStorage.getItem(publishedKey))) {
   for (const field of draftFields.filter(({ name }) => name in history.state.draft)) {
-    field[field.type === "checkbox" ? "checked" : "value"] = history.state.draft[field.name];
+    const property = field.type === "checkbox" ? "checked" : "value";
+    if (field[property] !== history.state.draft[field.name]) field.closest("details")?.setAttribute("open", "");
+    field[property] = history.state.draft[field.name];
   }
 }
 
