@@ -22,6 +22,7 @@ from rollbook_cli.configs.content import (
     warn_of_syntax_error,
 )
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
+from rollbook_cli.configs.search import warn_of_placeholders
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import describe_namespace, resolve_namespace
 from rollbook_cli.subcommand_base import CommandWithValues, api_command
@@ -34,7 +35,7 @@ from rollbook_common.configs.keys.comparison import (
     Comparison,
     UnparsableError,
 )
-from rollbook_common.configs.keys.model import DEFAULT_PROFILE, KeyedContent, relax_name
+from rollbook_common.configs.keys.model import DEFAULT_PROFILE, KeyedContent, format_name, relax_name
 from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.keys.promotion import find_differences, promote, set_value
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
@@ -227,6 +228,12 @@ def describe_differences(comparison: Comparison, names: list[str]) -> Iterator[s
         yield make_visible("; ".join(part.strip() for part in line.splitlines()))
 
 
+def warn_of_edit(data_id: str, before: bytes, after: bytes, config_type: str) -> None:
+    warn_of_syntax_error(data_id, after, config_type)
+    for warning in list_override_warnings(before, after, config_type):
+        click.echo(make_visible(f"Warning: {warning}"), err=True)
+
+
 async def _publish(
     api: ApiClient,
     data_id: str,
@@ -239,9 +246,10 @@ async def _publish(
     note: str | None,
 ) -> None:
     check_text(content, "the new content")
-    warn_of_syntax_error(data_id, content, config_type)
-    for warning in list_override_warnings(present.text, content, config_type):
-        click.echo(make_visible(f"Warning: {warning}"), err=True)
+    warn_of_edit(data_id, present.text, content, config_type)
+    edit = Comparison(KeyedContent(content, config_type), KeyedContent(present.text, config_type))
+    for pair in edit.differences:
+        await warn_of_placeholders(api, data_id, format_name(step.part for step in pair.list_ancestry()[1:]))
     if prints:
         sys.stdout.buffer.write(content)
         return

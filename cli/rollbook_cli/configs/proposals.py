@@ -16,14 +16,15 @@ from rollbook_cli.configs.content import (
     STANDARD_INPUT,
     base_version_option,
     data_id_argument,
+    fetch_formal_text,
     make_base_query,
     make_note_query,
     note_option,
     read_text_argument,
-    warn_of_syntax_error,
 )
 from rollbook_cli.configs.diff import format_diff, make_reveal_query
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
+from rollbook_cli.configs.key_commands import warn_of_edit
 from rollbook_cli.output.formats import format_time, output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
 from rollbook_common.configs.formats import select_format
@@ -72,10 +73,11 @@ def describe_outdated(proposal: ProposalInfo) -> str:
     )
 
 
-def _warn_of_problems(proposal: ProposalInfo, content: bytes) -> None:
+async def _warn_of_problems(api: ApiClient, proposal: ProposalInfo, content: bytes) -> None:
     if proposal.base_version != proposal.current_version:
         click.echo(f"Warning: {describe_outdated(proposal)}", err=True)
-    warn_of_syntax_error(proposal.data_id, content, proposal.type)
+    present = await fetch_formal_text(api, proposal.data_id)
+    warn_of_edit(proposal.data_id, present.text, content, select_format(proposal.data_id, proposal.type))
 
 
 async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: str) -> str:
@@ -89,7 +91,7 @@ async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: 
         )
     proposal = await api.fetch_json(proposal_url_path(data_id), Proposal, query=make_reveal_query())
     click.echo(_format_proposal(proposal))
-    _warn_of_problems(proposal, proposal.content.encode())
+    await _warn_of_problems(api, proposal, proposal.content.encode())
     with handle_interrupts(signal.default_int_handler):
         click.confirm(f"{verb} this proposal?", abort=True)
     return proposal.etag
@@ -110,7 +112,7 @@ async def propose_config(
     """
     text, query = read_text_argument(file), make_note_query(note) | make_base_query(base_version)
     proposal = await api.send_json("PUT", proposal_url_path(data_id), ProposalInfo, text, query=query)
-    _warn_of_problems(proposal, text)
+    await _warn_of_problems(api, proposal, text)
     click.echo(f"Proposed a change to {data_id}")
 
 
@@ -148,7 +150,7 @@ async def show_proposal(api: ApiClient, data_id: str, output: str) -> None:
         masked = mask_secrets(proposal.content.encode(), select_format(data_id, proposal.type))
         shown = msgspec.structs.replace(proposal, content=masked.decode())
     print_result(output, shown, lambda: _format_proposal(proposal))
-    _warn_of_problems(proposal, proposal.content.encode())
+    await _warn_of_problems(api, proposal, proposal.content.encode())
 
 
 @api_command("publish", writes=True)

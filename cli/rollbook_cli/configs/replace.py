@@ -71,35 +71,35 @@ async def replace_in_configs(
     To keep secrets out of your shell history, pass '-' as OLD or NEW together with --yes, and write each
     string to standard input as a line.
 
-    A configuration that changes after the preview is left alone. Exits with 1 if nothing matches or if any
-    configuration could not be changed.
+    Nothing is published if a configuration contains OLD in an escaped form. One that changes after the
+    preview is left alone. Exits with 1 if nothing matches or if any configuration could not be changed.
     """
     replacement = Replacement(read_string_argument(old, "OLD"), read_string_argument(new, "NEW"))
     if not replacement.old or replacement.old == replacement.new:
         raise click.UsageError("OLD must not be empty, and must differ from NEW")
     filters = {} if all_namespaces else {"namespace": api.scope["namespace"]}
-    if is_option_given("group"):
-        filters["group"] = api.scope["group"]
+    filters |= {"group": api.scope["group"]} if is_option_given("group") else {}
     changes: dict[str, Callable[[], Awaitable[object]]] = {}
-    is_unsafe = False
+    is_unsafe = is_refused = False
     found = []
     for name, key, gray in await _find_candidates(api, replacement.old, filters, patterns):
         details = {"namespace": key.namespace, "group": key.group}
         if gray != "formal":
             release = await api.fetch_text(f"{config_url_path(key.data_id)}/gray/{gray}", details)
-            if replacement.old.encode() in release.body:
+            if replacement.occurs_in(release.body):
                 click.echo(
                     f"Warning: a gray release of {name} also contains OLD, and is not changed", err=True
                 )
             continue
         present = await fetch_formal_text(api, key.data_id, **details)
-        if present.encrypted_data_key or replacement.old.encode() not in present.text:
+        if present.encrypted_data_key or not replacement.occurs_in(present.text):
             continue
         found.append(key)
         content, has_warning = _preview(
             name, replacement, present.text, select_format(key.data_id, present.type)
         )
         is_unsafe |= has_warning
+        is_refused |= not content
         write = partial(
             write_config, api, key.data_id, content, expected_md5=present.md5, details=details, note=note
         )
@@ -107,6 +107,8 @@ async def replace_in_configs(
     _check_patterns(patterns, found)
     if not changes:
         raise click.ClickException("no configurations contain OLD" + ("" if all_namespaces else "; try -A"))
+    if is_refused:
+        raise click.ClickException("nothing was published because of the errors above")
     if is_unsafe and not force:
         raise click.ClickException("nothing was published because of the warnings above; see --force")
     count = format_count(len(changes), "configuration")
@@ -152,15 +154,16 @@ def _check_patterns(patterns: tuple[str, ...], found: list[ConfigKey]) -> None:
 
 
 def _preview(name: str, replacement: Replacement, old: bytes, config_type: str) -> tuple[bytes, bool]:
-    """Print the changes to one configuration. Return its new content, and whether there was a warning."""
+    """Print the changes. Return the new content, which is empty on error, and whether there was a warning."""
     try:
         content = replacement.apply(old)
     except Problem as problem:
-        raise click.ClickException(f"{name}: {problem.detail}") from None
+        click.echo(f"Error: {name}: {problem.detail}", err=True)
+        return b"", False
     click.echo(style(name, bold=True))
     print_changed_lines(old, content, config_type)
     warning = replacement.find_warning(old, content, config_type)
-    for message in [warning] if warning else replacement.list_notices(old, content, config_type):
+    for message in filter(None, [warning, *replacement.list_notices(old, content, config_type)]):
         click.echo(f"Warning: {name}: {make_visible(str(message))}", err=True)
     return content, warning is not None
 

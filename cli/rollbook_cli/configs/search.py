@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
@@ -9,6 +10,7 @@ import click
 import msgspec
 
 from rollbook_cli.configs.content import read_string_argument
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import (
     describe_namespace,
     fetch_titles,
@@ -92,6 +94,26 @@ async def fetch_matches(api: ApiClient, text: str, query: dict[str, str]) -> Con
         if not page.next:
             return found
         query = query | {"after": page.next}
+
+
+async def warn_of_placeholders(api: ApiClient, data_id: str, key: str) -> None:
+    """Name the other configurations in the namespace that refer to a key of ``data_id``."""
+    # Spring also resolves ${base-url} to baseUrl. With the "$", the search would find definitions as well.
+    spellings = {key.lower(), re.sub(r"(?<=[a-z\d])(?=[A-Z])|_", "-", key).lower()}
+    matches = []
+    try:
+        for text in ("{" + spelling + end for spelling in spellings for end in "}:"):
+            matches += (await fetch_matches(api, text, {"namespace": api.scope["namespace"]})).matches
+    except RefusedError as error:
+        click.echo(make_visible(f"Warning: cannot search for uses of {key}: {error.message}"), err=True)
+    # If the match is masked as a secret, the "$" is hidden too.
+    users = {
+        f"{match.group}/{match.data_id}"
+        for match in matches
+        if any(line.before.endswith("$") or not line.match.startswith("{") for line in match.lines)
+    }
+    if others := ", ".join(sorted(users - {f"{api.scope['group']}/{data_id}"})):
+        click.echo(make_visible(f"Warning: {key} is also used in {others}"), err=True)
 
 
 def _format_match(match: ConfigMatch, titles: Mapping[str, str]) -> Iterator[str]:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
+from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.phrases import Phrase
+from rollbook_common.configs.escapes import find_escaped
 from rollbook_common.configs.keys.model import KeyedContent, extend_name
 from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES, LIST, Node
@@ -35,11 +37,18 @@ class Replacement(NamedTuple):
         return "Replacement()"  # the strings are often passwords
 
     def apply(self, content: bytes) -> bytes:
-        """Return the new content. Raises a `Problem` if it would be empty or too large."""
+        """Return the new content. Raises a `Problem` if it would be incomplete, empty or too large."""
         old, new = self.old.encode(), self.new.encode()
+        if escaped := find_escaped(content, old):
+            line = content.count(b"\n", 0, escaped[0]) + 1
+            reason = Phrase("line %(line)s contains the string in an escaped form; edit it first", line=line)
+            raise Problem("bad_value", reason)
         # Stop as soon as the result is too large, because it could otherwise take gigabytes.
         count = MAX_CONFIG_BYTES // max(1, len(new) - len(old)) + 1
         return check_config_content(content.replace(old, new, count), "the new content")
+
+    def occurs_in(self, content: bytes) -> bool:
+        return self.old.encode() in content or bool(find_escaped(content, self.old.encode()))
 
     def find_warning(self, before: bytes, after: bytes, config_type: str) -> Phrase | None:
         """Return a warning if the new content should be published only with the user's confirmation."""

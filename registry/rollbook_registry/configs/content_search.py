@@ -100,7 +100,7 @@ class ContentSearch:
             if (index := cache.find(config, config_type)) is None:
                 index = await _run(content, lambda: build_index(content, config_type))
                 cache.add(config, config_type, index)
-        elif not term.occurs_in(content):
+        elif not await _run(content, lambda: term.occurs_in(content)):
             return [], True
         lines, is_complete = await _run(
             content, lambda: term.find_lines(content, config_type, index, MAX_LINES + 1)

@@ -251,16 +251,19 @@ def group_bursts(entries: Sequence[TimelineEntry], limit: int) -> tuple[list[Tim
     """Group entries, which are sorted newest first, into ``limit`` rows. Also return how many were used."""
     rows: list[TimelineRow] = []
     open_rows: dict[Hashable, TimelineRow] = {}
+    # A recovery resembles a rollout, but must not be counted with the events from before the failure.
+    first_failures = {(e.service, e.instance): e.at for e in entries if e.action not in _ROLLOUT_ACTIONS}
     for used, entry in enumerate(entries):
         if entry.kind == CONFIG:
             burst: Hashable = (entry.author, entry.action, entry.note, entry.gray == FORMAL)
         elif entry.kind == ROLLOUT:
             burst = entry
         else:
+            follows_failure = entry.at > first_failures.get((entry.service, entry.instance), math.inf)
             burst = (
                 entry.service,
                 entry.author,
-                entry.action if entry.action not in _ROLLOUT_ACTIONS else "",
+                entry.action if entry.action not in _ROLLOUT_ACTIONS else follows_failure,
             )
         gap = (
             UNEXPLAINED_BURST_GAP

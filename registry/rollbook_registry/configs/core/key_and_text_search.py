@@ -7,6 +7,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from rollbook_common.api.config_search import MatchingLine
+from rollbook_common.configs.escapes import find_escaped
 from rollbook_common.configs.keys.model import relax_name
 from rollbook_common.configs.secret_masking import find_secrets, mask_spans
 from rollbook_registry.configs.core.key_index import PARSERS, unpack_index
@@ -58,7 +59,7 @@ class SearchTerm:
         return all(part in relaxed for part in self._key_parts)
 
     def occurs_in(self, content: bytes) -> bool:
-        return self._text in content.lower()
+        return self._text in content.lower() or bool(find_escaped(content, self._text, ignore_case=True))
 
     def find_lines(
         self, content: bytes, config_type: str, packed_index: bytes | None, limit: int
@@ -70,7 +71,9 @@ class SearchTerm:
         content = content.removeprefix(b"\xef\xbb\xbf").replace(b"\r\n", b"\n").replace(b"\r", b"\n")
         index = unpack_index(packed_index) if packed_index is not None else None
         found: dict[int, Span] = {}
-        for search in (self._find_text(content.lower()), self._find_key(content, index) if index else ()):
+        keys = self._find_key(content, index) if index else ()
+        escaped = find_escaped(content, self._text, ignore_case=True)
+        for search in (self._find_text(content.lower()), keys, [escaped] if escaped else ()):
             for start, end in itertools.islice(search, limit):
                 found.setdefault(content.count(b"\n", 0, start) + 1, (start, end))
         secrets = index.secrets if index else list(find_secrets(content, config_type)) if found else []

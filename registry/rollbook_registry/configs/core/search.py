@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from rollbook.patterns import WILDCARD, compile_wildcards
+from rollbook_common.configs.escapes import find_escaped
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,6 +26,7 @@ class ConfigFilter:
         tags: The configuration must have all of these tags.
         source: A prefix of the source that manages the configuration.
         text: A UTF-8 substring of the content.
+        allows_escapes: Whether ``text`` also matches in an escaped form.
     """
 
     namespace: str | None = None
@@ -35,6 +37,7 @@ class ConfigFilter:
     app: str = ""
     source: str = ""
     text: bytes = b""
+    allows_escapes: bool = False
 
     @cached_property
     def _matches_group(self) -> Callable[[str], bool]:
@@ -45,7 +48,7 @@ class ConfigFilter:
         return compile_wildcards(self.data_id)
 
     def matches(self, config: StoredConfig) -> bool:
-        key, record = config.key.config, config.record
+        key, record, content = config.key.config, config.record, config.content
         return (
             self.namespace in {None, key.namespace}
             and self._matches_data_id(key.data_id)
@@ -54,7 +57,7 @@ class ConfigFilter:
             and self.tags.issubset(record.tags)
             and self.app in {"", record.app}
             and record.source.startswith(self.source)
-            and self.text in config.content
+            and (self.text in content or (self.allows_escapes and bool(find_escaped(content, self.text))))
         )
 
 

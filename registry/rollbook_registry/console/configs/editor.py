@@ -592,10 +592,8 @@ class ConfigEditor:
         key = draft.target.config
         old_type = select_format(key.data_id, formal.record.type if formal is not None else type_)
         present = _get_details(formal.record if formal is not None else None, key)
-        overrides = []
-        if request.get_text("compared"):
-            size = len(before) + len(draft.content)
-            overrides = await run_by_size(size, list_override_warnings, before, draft.content, old_type)
+        size = len(before) + len(draft.content)
+        overrides = await run_by_size(size, list_override_warnings, before, draft.content, old_type)
         return Review(
             overrides=overrides,
             lines=await run_by_size(

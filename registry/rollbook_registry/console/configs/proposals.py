@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem, bad_value
 from rollbook.phrases import Phrase
+from rollbook_common.configs.formats import select_format
+from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.configs.core.proposal_rules import compute_proposal_etag, make_no_proposal_error
@@ -54,6 +56,7 @@ class ProposalView(NamedTuple):
     etag: str
     lines: list[DiffLine]
     findings: list[Finding]
+    notices: list[Phrase]
     can_publish: bool
     is_own: bool
     command: str
@@ -114,6 +117,9 @@ class ProposalPages:
             findings = await run_by_size(
                 proposal.size, find_publish_warnings, key.data_id, draft.content.decode(), proposal.type
             )
+            before, format_ = current.content if current else b"", select_format(key.data_id, proposal.type)
+            size = len(before) + proposal.size
+            notices = await run_by_size(size, list_override_warnings, before, draft.content, format_)
         is_author = Author.from_identity(viewer, request.http.remote or "").is_author_of(draft.record)
         view = ProposalView(
             key=key,
@@ -121,6 +127,7 @@ class ProposalPages:
             etag=etag,
             lines=lines,
             findings=findings,
+            notices=notices,
             can_publish=center.access.can_access(viewer, key, WRITE),
             is_own=is_author and center.access.can_access(viewer, key, PROPOSE),
             command=_format_rollout_command(key, etag),

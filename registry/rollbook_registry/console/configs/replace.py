@@ -136,7 +136,8 @@ class ConfigReplacement:
     async def _add_preview(
         self, request: PageRequest, view: ReplaceView, replacement: Replacement
     ) -> ReplaceView:
-        wanted = ConfigFilter(view.values.get_text("namespace") or None, text=replacement.old.encode())
+        old = replacement.old.encode()
+        wanted = ConfigFilter(view.values.get_text("namespace") or None, text=old, allows_escapes=True)
         published = {outcome.key for outcome in view.outcomes if not outcome.failure}
         found = await self._center.search_configs(wanted, request.viewer)
         found = [c for c in found if not c.record.encrypted_data_key and c.key.config not in published]
@@ -146,7 +147,8 @@ class ConfigReplacement:
         # Configurations that cannot be changed come last, so that they cannot crowd out the others.
         refusals = {c.key: explain_refusal(self._center, request, c.key.config) for c in found[:2000]}
         changes, size = [], 0
-        for config in sorted(found, key=lambda c: bool(refusals.get(c.key, True)))[:MAX_CHANGES]:
+        found.sort(key=lambda c: bool(refusals.get(c.key, True)) or old not in c.content)
+        for config in found[:MAX_CHANGES]:
             if size > MAX_PREVIEW_CHARACTERS:
                 break
             change = PlannedChange(config.key.config, config.record.version, refusal=refusals.get(config.key))

@@ -11,7 +11,6 @@ from rollbook_common.api.event_wording import get_event_text
 from rollbook_common.api.timeline import CONFIG, PODS_FAILING
 from rollbook_registry.console.text.translation import format_quantity, gettext, translate
 from rollbook_registry.naming.model.events import EventReason
-from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -80,19 +79,12 @@ def describe_burst(row: TimelineRow) -> str:
         return gettext(_BURST_TEXTS[first.action], configurations=count)
     if first.workload:
         return ", ".join(_describe_action(action, has_author=False) for action in row.actions)
-    count = (
-        format_quantity(len({entry.instance for entry in row.entries}), "instance") if first.instance else ""
-    )
-    if len(row.actions) > 1:
-        added = row.actions.get(EventReason.REGISTERED, 0)
-        removed = len({entry.instance for entry in row.entries if entry.action in REMOVAL_REASONS})
-        return gettext(
-            "%(instances)s changed: %(added)s registered, %(removed)s removed",
-            instances=count,
-            added=added,
-            removed=removed,
-        )
-    return f"{count} {_describe_action(first.action, has_author=bool(first.author))}"
+    parts = []
+    for action in row.actions:
+        instances = {entry.instance for entry in row.entries if entry.action == action}
+        count = format_quantity(len(instances), "instance") if first.instance else ""
+        parts.append(f"{count} {_describe_action(action, has_author=bool(first.author))}")
+    return ", ".join(parts)
 
 
 def _describe_action(action: str, *, has_author: bool) -> str:

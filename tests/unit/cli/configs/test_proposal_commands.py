@@ -103,3 +103,10 @@ async def test_an_outdated_proposal_requires_a_base_version(run, is_merged):
     option = "" if is_merged else "--base-version 2"
     await run("root", f"config proposal publish {await name_proposal()} {option}")
     assert (await run("ann", "config get app.yaml")).stdout == "a: 3\n"
+
+
+async def test_the_review_of_a_proposal_shows_side_effects(run):
+    await run("root", "config put db.yaml", "host: a\nurl: ${host}\n")
+    proposed = await run("ann", "config propose db.yaml", "host: b\nurl: ${host}\n")
+    assert "url changes too" in proposed.stderr
+    assert "url changes too" in (await run("root", "config proposal show db.yaml")).stderr

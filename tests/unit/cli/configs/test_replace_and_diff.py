@@ -68,3 +68,44 @@ async def test_diff_does_not_tell_whether_an_unreadable_configuration_exists(cli
     assert "not allowed to read" in denied
     await registry.request("PUT", "/configs/app.yaml?namespace=prod", data=b"a: 2", token=registry.root)
     assert (await cli(*command, status=2)).stderr == denied
+
+
+async def test_escaped_occurrences_are_found_and_named(run):
+    await run("config", "put", "plain.yaml", input="url: DB:3306\n")
+    await run("config", "put", "java.properties", input="a=\\u00e9\nurl=DB\\:3306/a\n")
+    await run("config", "put", "secret.properties", input="password=DB\\:3306\n")
+    found = (await run("config", "search", "db:3306")).stdout
+    assert "2: url=DB\\:3306/a\n" in found
+    assert "1: password=••••••\n" in found
+    for option in ("--dry-run", "--force"):
+        result = await run("config", "replace", "DB:3306", "pg:5432", "-y", option, status=1)
+        assert "java.properties: line 2 contains the string in an escaped form" in result.stderr
+        assert "secret.properties: line 1" in result.stderr
+    assert (await run("config", "get", "plain.yaml")).stdout == "url: DB:3306\n"
+
+
+@pytest.mark.parametrize(("options", "status"), [((), 1), (("--force",), 0)])
+async def test_a_blocking_warning_does_not_hide_other_notices(run, options, status):
+    await run("config", "put", "b.yaml", input="port: 8080\nurl: ${port}\n")
+    result = await run("config", "replace", "808", "909", "-y", *options, status=status)
+    assert "inside a number" in result.stderr
+    assert "url changes too" in result.stderr
+
+
+@pytest.mark.parametrize(
+    "command",
+    [("set", "b.yaml", "db.hostName", "new"), ("promote", "b.yaml", "db", "--from-data-id", "c.yaml")],
+)
+async def test_an_edit_names_the_configurations_that_use_the_key(run, registry, command):
+    for path, content in {
+        "b.yaml": "db.hostName: old\nown: ${db.hostName}",
+        "c.yaml": "db.hostName: new",
+        "exact.yaml?group=G": "url: ${db.hostName}",
+        "relaxed.yaml": "url: ${db.host-name:localhost}",
+        "secret.yaml": "password: abc${db.hostName}",
+        "unrelated.yaml": "url: ${db.hostNames}/{db.hostName}",
+        "elsewhere.yaml?namespace=test": "url: ${db.hostName}",
+    }.items():
+        await registry.request("PUT", f"/configs/{path}", data=content.encode())
+    users = "DEFAULT_GROUP/relaxed.yaml, DEFAULT_GROUP/secret.yaml, G/exact.yaml"
+    assert f"db.hostName is also used in {users}\n" in (await run("config", *command)).stderr

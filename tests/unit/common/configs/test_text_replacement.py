@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rollbook.errors import Problem
 from rollbook_common.configs.text_replacement import Replacement
 
 
@@ -36,3 +37,27 @@ def test_changes_to_keys_and_to_parts_of_numbers_are_reported(config_type, conte
     replacement, before = Replacement(old, new), content.encode()
     found = replacement.find_warning(before, replacement.apply(before), config_type)
     assert warning in str(found) if warning else found is None
+
+
+@pytest.mark.parametrize(
+    ("old", "written"),
+    [
+        ("db:3306", r"db\:3306"),
+        ("a=%41", r"a\=%41"),
+        ("a\\b", r"a\\b"),
+        ("密码", r"\u5bc6\u7801"),
+        ("密码", r"\u5BC6\u7801"),
+        ("a😀", r"a\uD83D\uDE00"),
+        ("a😀", r"a\U0001F600"),
+        ("http://db", r"http:\/\/db"),
+        ("a&b<c", "a&amp;b&#x3C;c"),
+        ("it's", "it''s"),
+        ("db-old", "db-\\\r\n   old"),
+    ],
+)
+def test_an_escaped_occurrence_is_refused(old, written):
+    other_lines = f"{old}\n" + r"\u00e9 \ud83d \users \Uffffffff &lt; &#xD800; ''" + "\n"
+    replacement = Replacement(old, "x")
+    assert replacement.apply(other_lines.encode()).startswith(b"x\n")
+    with pytest.raises(Problem, match="line 3 contains"):
+        replacement.apply((other_lines + written).encode())

@@ -18,6 +18,7 @@ from tests.support.timeouts import until
 from rollbook.model.configs import make_config_key
 from rollbook_common.api.timeline import TimelineEntry
 from rollbook_registry.console.framework.rendering import choose_namespace_color
+from rollbook_registry.console.views.event_texts import describe_burst
 from rollbook_registry.incidents import timeline
 from rollbook_registry.incidents.core.reports import UsageQuestion
 
@@ -84,7 +85,9 @@ async def test_pages_contain_every_entry_exactly_once(registry, monkeypatch, max
 def test_a_rollout_is_one_row_but_a_failure_during_it_is_not():
     actions = ["pod_closed", "registered", "expired", "pod_closed", "registered"]
     entries = [
-        TimelineEntry(at=at, kind="service", namespace="n", group="g", name="orders", action=action)
+        TimelineEntry(
+            at=at, kind="service", namespace="n", group="g", name="orders", action=action, instance=str(at)
+        )
         for at, action in zip((1000, 940, 900, 880, 500), actions, strict=True)
     ]
     rows, _ = timeline.group_bursts(entries, 10)
@@ -93,6 +96,28 @@ def test_a_rollout_is_one_row_but_a_failure_during_it_is_not():
         {"expired": 1},
         {"registered": 1},
     ]
+
+
+@pytest.mark.parametrize(
+    ("later", "newest_row"),
+    [
+        (
+            ["application_down", "application_up"],
+            "1 instance became healthy (application health check passed)",
+        ),
+        (["expired", "registered"], "1 instance registered"),
+        (["deregistered", "registered"], "3 instances registered, 1 instance deregistered"),
+        (["updated"], "1 instance updated, 3 instances registered"),
+    ],
+)
+def test_a_burst_counts_each_action_and_a_recovery_is_not_part_of_a_rollout(later, newest_row):
+    events = [(instance, "registered") for instance in "abc"] + [("a", action) for action in later]
+    entries = [
+        TimelineEntry(at=at, kind="service", namespace="n", group="g", name="s", action=action, instance=key)
+        for at, (key, action) in enumerate(events)
+    ]
+    rows, _ = timeline.group_bursts(entries[::-1], 10)
+    assert describe_burst(rows[0]) == newest_row
 
 
 async def test_overrides_and_splits_are_named(registry):

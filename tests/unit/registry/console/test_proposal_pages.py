@@ -168,3 +168,12 @@ async def test_the_copied_command_runs_and_names_the_reviewed_proposal(registry,
     assert b"nothing can be verified" in result.stderr
     _, proposal, _ = await registry.request("GET", f"/configs/{data_id}/proposal", token=registry.root)
     assert f"--etag={proposal['etag']}" in words
+
+
+async def test_the_editor_and_the_review_of_a_proposal_show_side_effects(registry, team):
+    ann, bob, _ = team
+    await registry.request("PUT", "/configs/app.yaml", data=b"a: 1\nurl: ${a}\n", token=registry.root)
+    await ann.open(f"{APP}/edit")
+    assert "url changes too" in await ann.submit(text="a: 2\nurl: ${a}\n")
+    await ann.submit(step="propose")
+    assert "url changes too" in await bob.open(REVIEW)

@@ -283,3 +283,13 @@ async def test_a_comparison_does_not_tell_whether_an_unreadable_configuration_ex
         assert re.findall(r"<dt>(.+?)</dt><dd>[^0]", page) == ["Not compared"]
         await put(registry, "a: 2\n", "app.yaml?namespace=prod", token=registry.root)
         assert await ann.open(ann.path) == page
+
+
+async def test_a_replacement_names_escaped_occurrences_and_shows_every_notice(registry, ann):
+    await put(registry, "host: db:3306\nurl: ${host}\n")
+    await put(registry, "host=db\\:3306\n", "java.properties")
+    await ann.open(REPLACE)
+    page = await ann.submit(REPLACE, old="db:33", new="db:44", step="review")
+    assert "will be skipped: line 1 contains the string in an escaped form" in page
+    assert "inside a number" in page
+    assert "url changes too" in page
