@@ -13,6 +13,7 @@ import pytest
 from rollbook.errors import Problem
 from rollbook_common.configs.keys.comparison import REMOVED, Comparison, UnparsableError
 from rollbook_common.configs.keys.model import KeyedContent
+from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.keys.promotion import promote, set_value
 from rollbook_common.configs.text_replacement import Replacement
 from sdks import BUILDS
@@ -39,13 +40,17 @@ DOCUMENT_ENDINGS = {"yaml": ["\n---", "\n---\n", "\n...\n"], "properties": ["\n#
 
 @pytest.fixture
 def load(config_type, tmp_path):
-    """A function that maps each content string to the properties that Spring reads from it."""
+    """A function that maps each content string to the properties that Spring reads from it.
+
+    With a prefix, the function returns the map that Spring binds at that prefix instead.
+    """
     build, file = BUILDS["spring-loaders"], tmp_path / "configs.json"
 
-    def load(contents):
+    def load(contents, *prefix):
         contents = list(set(contents))
         file.write_text(json.dumps([[config_type, content.decode()] for content in contents]))
-        subprocess.run([*build.command(build.ready(), tmp_path), file], check=True, stdout=subprocess.DEVNULL)
+        command = [*build.command(build.ready(), tmp_path), file, *prefix]
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
         return dict(zip(contents, json.loads(file.read_bytes()), strict=True))
 
     return load
@@ -78,9 +83,42 @@ def test_spring_reads_the_key_and_the_value_that_were_set(config_type, load):
         with contextlib.suppress(Problem, UnparsableError):
             if not key.startswith("${"):  # A placeholder stands for the key that it contains.
                 after = set_value(KeyedContent(before, config_type), key, value)
-                edits.append((before, after, {re.sub(r"\.(?=\[[^\]]+\])", "", key): value}))
+                edits.append((before, after, {key: value}))
     read = load(content for edit in edits for content in edit[:2])
-    check([(old, new, read[old] | change, read[new]) for old, new, change in edits if read[old]])
+
+    def split(values):  # Brackets only separate the parts of a name, as dots do.
+        return values and {tuple(re.findall(r"[^.\[\]]+", name)): value for name, value in values.items()}
+
+    check([(a, b, split(read[a] | change), split(read[b])) for a, b, change in edits if read[a]])
+
+
+def test_spring_binds_a_new_map_key_as_it_was_typed(config_type, load):
+    keys = ["/pay/**", "北京", "a b", "a:b", "-a", "Outer$Inner", "/v1.0/**", "*.html", "Plain_key-1"]
+    before = b"m:\n  k: old\n" if config_type == "yaml" else b"m.k=old\n"
+    edits = [set_value(KeyedContent(before, config_type), f"m.{key}", "new") for key in keys]
+    bound = load(edits, "m")
+    assert [bound[each] for each in edits] == [{"k": "old", key: "new"} for key in keys]
+
+
+def test_spring_ignores_one_of_two_spellings_so_neither_can_be_set(config_type, load):
+    before = b"m.max-active: 1\nm.maxActive: 2\n"
+    edited = before.replace(b"2", b"3")
+    bound = load([before, edited], "m")
+    assert bound[before] == bound[edited]
+    assert bound[before]["max-active"] == "1"
+    with pytest.raises(Problem, match=r"line 1 and m\.maxActive on line 2"):
+        set_value(KeyedContent(before, config_type), "m.maxActive", "3")
+
+
+def test_a_placeholder_causes_a_warning_exactly_if_spring_cannot_resolve_it(config_type, load):
+    before = b"m.port: 1\nm.base-url: a\nm.userName: b\nm.link: ${m.port}\n"
+    names = ["m.port:8081", "m.link", "M_PORT:8081", "m.baseUrl", "m.base_url", "m.base-url", "m.baseurl"]
+    names += ["m.userName", "m.user-name", "m.UserName", "m.missing"]
+    edits = {name: set_value(KeyedContent(before, config_type), "m.port", f"${{{name}}}") for name in names}
+    bound = load(edits.values(), "m")
+    warnings = {name: list_override_warnings(before, after, config_type) for name, after in edits.items()}
+    alarms = {name for name in names if any("Spring cannot" in str(each) for each in warnings[name])}
+    assert alarms == {name for name in names if bound[edits[name]] is None}
 
 
 def test_a_dot_before_a_bracket_names_the_same_key(config_type, load):

@@ -11,7 +11,7 @@ from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.phrases import Phrase
 from rollbook_common.configs.escapes import find_escaped
 from rollbook_common.configs.keys.model import KeyedContent, extend_name
-from rollbook_common.configs.keys.overrides import list_override_warnings
+from rollbook_common.configs.keys.overrides import find_spelling_conflict, list_override_warnings
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES, LIST, Node
 from rollbook_common.configs.keys.text_edits import GARBLED_IN_PROPERTIES, NON_ASCII
 from rollbook_common.configs.syntax import check_syntax, find_publish_warnings
@@ -53,6 +53,7 @@ class Replacement(NamedTuple):
     def find_warning(self, before: bytes, after: bytes, config_type: str) -> Phrase | None:
         """Return a warning if the new content should be published only with the user's confirmation."""
         misreading = self._find_misreading(before, after, config_type)
+        misreading = misreading or find_spelling_conflict(before, after, config_type)
         # A prefix of an address, such as 192.168.1, can end before a dot.
         at_end = _BETWEEN_DIGITS if self.old.count(".") > 1 else _ENDS_IN_NUMBER
         line = self._find_line(before, _STARTS_IN_NUMBER, at_end)

@@ -244,6 +244,18 @@ class KeyedContent:
                 found.setdefault(profile, []).append(document)
         return found
 
+    @functools.cached_property
+    def definitions(self) -> dict[Node, list[tuple[Path, tuple[str, Node]]]]:
+        """The relaxed path, the name and the node of each value, by document."""
+        return {
+            document: [
+                (tuple(map(relax_part, path)), (format_name(path)[:200], key.scalar))
+                for path, key in self.build_tree([document]).iter_values()
+                if key.scalar
+            ]
+            for document in self.documents
+        }
+
     def _read_activation(self, document: Node) -> list[str]:
         if self.type == "json" or not _ACTIVATION_CLUE.search(self.text, document.start, document.end):
             return [DEFAULT_PROFILE]

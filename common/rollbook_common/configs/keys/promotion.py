@@ -35,6 +35,7 @@ from rollbook_common.configs.keys.model import (
     relax_part,
     split_name,
 )
+from rollbook_common.configs.keys.overrides import find_spelling_conflict
 from rollbook_common.configs.keys.syntax_tree import LIST, MAPPING, SCALAR, Node
 from rollbook_common.configs.keys.text_edits import (
     GARBLED_IN_PROPERTIES,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from rollbook_common.configs.keys.model import Path
 
 _JSON_LITERAL: Final = re.compile(r"true|false|null|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
+_NEEDS_BRACKETS: Final = re.compile(r"(?![A-Za-z0-9_][A-Za-z0-9_-]*\Z)[^.\[\]]+")
 _MISREAD_KEY: Final = re.compile(r"\A[\s\x00-\x1f]|[\s\x00-\x1f]\Z")
 _AFTER_CONTINUED_COMMENT: Final = re.compile(r"^[ \t\f]*+[#!].*\\\n[ \t\f]*+([^#!\s].*)", re.MULTILINE)
 _PROPERTY_ESCAPES: Final = str.maketrans({"\\": r"\\", "\n": r"\n", "\r": r"\r", "\t": r"\t", "\f": r"\f"})
@@ -157,8 +159,13 @@ def _find_key(key: Key | None, name: str, *, is_exact: bool) -> Key | None:
 
 def _find_child(key: Key, part: str | int, *, is_exact: bool) -> Key | None:
     labels = label_items(key.list_items())
-    child = key.children.get(part) if is_exact else key.find_child(part)
+    child = key.children.get(part) if is_exact else key.find_child(_bracket(part)) or key.find_child(part)
     return child or next((item for item, label in labels.items() if label == part), None)
+
+
+def _bracket(part: str | int) -> str | int:
+    """Put a map key such as ``/pay/**`` in brackets, without which Spring drops its special characters."""
+    return f"[{part}]" if isinstance(part, str) and _NEEDS_BRACKETS.fullmatch(part) else part
 
 
 def set_value(target: KeyedContent, name: str, value: str, profile: str = DEFAULT_PROFILE) -> bytes:
@@ -183,7 +190,9 @@ def set_value(target: KeyedContent, name: str, value: str, profile: str = DEFAUL
         is_item = not parent.has_numeric_keys if isinstance(part, int) else re.match(r"\[\w+=", part)
         if existing is None and is_item:
             raise Problem("bad_value", f"{pair.name or 'the content'} has no list item {format_name([part])}")
-        pair = pair.make_child(Key(part, None if existing else Node(MAPPING, 0, 0)), existing)
+        is_verbatim = is_exact or pair.parent is None or part in parent.children
+        written = part if is_verbatim else _bracket(part)
+        pair = pair.make_child(Key(written, None if existing else Node(MAPPING, 0, 0)), existing)
     if pair.target is not None and pair.target.is_list and pair.target.scalar is None:
         raise Problem("bad_value", f"{name} is a {LIST}; name one of its values instead")
     if pair.target is not None and pair.target.collection is not None:
@@ -200,7 +209,7 @@ def set_value(target: KeyedContent, name: str, value: str, profile: str = DEFAUL
             f"invalid key {quote(name)}: must not start or end with whitespace, and in properties must not "
             "start with # or ! or end with []",
         )
-    source = _write_entry(target, name, value, old)
+    source = _write_entry(target, pair.name, value, old)
     pair.source, pair.change = Key(pair.part, source.documents[0].children[0]), CHANGED if old else ADDED
     return _Promotion(source, target, roots).apply([pair])
 
@@ -251,6 +260,8 @@ class _Promotion:
             edited = editor.edit_tree()
         result = KeyedContent(edited, self._target.type)
         self._verify(result)
+        if conflict := find_spelling_conflict(self._target.content, edited, result.type):
+            raise _make_unsafe_error(conflict)
         if result.type == "properties":
             self._check_comments(chosen, result.text)
         return edited

@@ -78,6 +78,95 @@ async def test_removing_a_key_names_the_placeholders_that_need_it(run):
     assert "url refers to host, which this configuration does not define" in result.stderr
 
 
+both_formats = pytest.mark.parametrize("name", ["a.yaml", "a.properties"])
+every_edit = pytest.mark.parametrize("command", ["set", "promote", "replace"])
+
+
+async def edit(run, command, name, content, key, value, **options):
+    """Change the value ``old`` of a key with one of the three commands."""
+    await run("put", name, input=content)
+    await run("put", f"test-{name}", input=content.replace("old", value))
+    arguments = {
+        "set": [name, key, value],
+        "promote": [name, "--from-data-id", f"test-{name}", key],
+        "replace": ["old", value, "-y"],
+    }
+    return await run(command, *arguments[command], **options)
+
+
+@both_formats
+@pytest.mark.parametrize(("key", "written"), [("/pay/**", "m[/pay/**].a"), ("北京", "m[北京].a")])
+async def test_a_map_key_with_special_characters_is_written_in_brackets(run, name, key, written):
+    for each in (name, f"test-{name}"):
+        await run("put", each, input="city: 上海\n")
+    await run("set", f"test-{name}", f"m.{key}.a", "1")
+    await run("promote", name, "--from-data-id", f"test-{name}", f"m.{key}.a")
+    await run("set", name, f"m.{key}.a", "2")
+    content = (await run("get", name)).stdout.replace('"', "").replace(": ", "=")
+    assert "".join(content.replace(":", "").split()).replace("]a", "].a") == f"city=上海{written}=2"
+
+
+@both_formats
+@every_edit
+async def test_a_key_with_two_spellings_is_not_edited(run, name, command):
+    content = "a: 1\npool.max-active: 8\npool.maxActive: old\n"
+    result = await edit(run, command, name, content, "pool.maxActive", "16", status=1)
+    assert "pool.max-active on line 2 and pool.maxActive on line 3" in result.output
+    assert (await run("get", name)).stdout == content
+    await run("set", name, "a", "2")
+
+
+@both_formats
+async def test_a_promotion_can_remove_the_second_spelling(run, name):
+    await run("put", name, input="pool.max-active: 8\npool.maxActive: 9\n")
+    await run("put", f"test-{name}", input="pool.max-active: 16\n")
+    await run("promote", name, "--from-data-id", f"test-{name}", "pool")
+    assert (await run("get", name)).stdout == "pool.max-active: 16\n"
+
+
+@both_formats
+@every_edit
+async def test_only_a_placeholder_that_is_likely_to_fail_causes_an_alarm(run, name, command):
+    content = "server.port: old\napp.base-url: a\napp.port: ${server.port}\n"
+    for value, alarm in {
+        "${server.port:8081}": "server.port refers to itself",
+        "${app.port}": "port refers to itself",
+        "${app.baseUrl}": "refers to app.baseUrl, which this configuration does not define",
+        "${app.base-url}": None,
+        "${SERVER_PORT:8081}": None,
+        "${DB_URL}": None,
+        "${spring.application.name}": None,
+    }.items():
+        stderr = (await edit(run, command, name, content, "server.port", value)).stderr
+        assert alarm in stderr if alarm else "Spring cannot" not in stderr
+
+
+@both_formats
+@every_edit
+async def test_the_preview_names_the_features_that_it_does_not_cover(run, name, command):
+    document = ("---" if name == "a.yaml" else "#---") + "\nspring.config.activate.on-"
+    for text, feature in {
+        "spring.profiles.group.prod: db": "spring.profiles.group",
+        "spring.profiles.include: db": "spring.profiles.include",
+        "spring.profiles.active: db,eu": "spring.profiles.active",
+        "spring.profiles.active: db": None,
+        "spring.config.import: nacos:db.yaml": "spring.config.import",
+        "b: ${${a}.url}": "nested placeholder names",
+        f"{document}profile: eu & prod": "profile expressions",
+        f"{document}cloud-platform: kubernetes": "spring.config.activate.on-cloud-platform",
+        "".join(f"{document}profile: p{n}\n" for n in range(20)): None,
+        "".join(f"{document}profile: p{n}\n" for n in range(21)): "more than 20 profiles",
+    }.items():
+        stderr = (await edit(run, command, name, f"a: old\n{text}\n", "a", "new")).stderr
+        notice = f"other values may change, because the preview does not cover {feature}"
+        assert notice in stderr if feature else not stderr
+
+
+async def test_the_preview_says_when_it_cannot_read_the_keys(run):
+    await run("put", "a.yaml", input="a: old\nversion: @v@\n")
+    assert "content that it cannot parse" in (await run("replace", "old", "new", "-y")).stderr
+
+
 PROFILE = "---\nspring.config.activate.on-profile"
 
 

@@ -162,7 +162,7 @@ def test_no_document_is_appended_to_the_file_of_another_profile():
         (f"a: 1\n{ON_PROD}a: 2\n", "a", "", "unchanged for the profile prod"),
         (f"r: [a, b]\n{ON_PROD}r: [c]\n", "r[1]", "", "unchanged for the profile prod"),
         (f"{ON_PROD}a: 2\n---\na: 1\n", "a", "prod", "a later document overrides it"),
-        ("a-b: 1\n---\naB: 2\n", "a-b", "", "a later document overrides it"),
+        (f"r: [a]\n{ON_PROD}r: []\n", "r[0]", "", "does not cover empty lists"),
         (f"{ON_PROD}a: 2\n", "a", "test", "unless that profile is active"),
         (f"a: 1\n{ON_PROD}a: 2\n", "a", "prod", ""),
         (f"spring.profiles: dev\na: 1\n{ON_PROD}a: 2\n", "a", "dev", ""),
@@ -173,6 +173,11 @@ def test_an_edit_without_effect_is_reported(before, key, profile, expected):
     after = set_value(KeyedContent(before.encode(), "yaml"), key, "9", profile)
     warnings = list_override_warnings(before.encode(), after, "yaml")
     assert [expected in str(warning) for warning in warnings] == ([True] if expected else [])
+
+
+def test_two_spellings_in_separate_documents_of_one_profile_are_rejected():
+    with pytest.raises(Problem, match="a-b on line 1 and aB on line 3"):
+        set_value(KeyedContent(b"a-b: 1\n---\naB: 2\n", "yaml"), "a-b", "9")
 
 
 def test_a_document_that_another_profile_shares_is_not_changed():
