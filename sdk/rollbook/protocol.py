@@ -313,8 +313,8 @@ class PodDetails(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
         started_at: The Unix time at which the application's running container started.
         has_probe: Whether readiness depends on a probe or a gate, rather than only on a running container.
         never_ran: Whether the pod is stuck or waiting at a step that no configuration can affect.
-        managed_by: The tool that created this revision, if ``kubectl rollout undo`` would conflict with it.
-        helm_release: The release as ``namespace/name``, if the remedy requires ``helm rollback``.
+        managed_by: The workload's controller, or the last tool other than kubectl that wrote its template.
+        can_undo: Whether the operator has seen that only kubectl writes the workload's template.
     """
 
     namespace: str
@@ -332,7 +332,7 @@ class PodDetails(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     has_probe: bool = False
     never_ran: bool = False
     managed_by: str = ""
-    helm_release: str = ""
+    can_undo: bool = False
 
 
 class PodHealth(

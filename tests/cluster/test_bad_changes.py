@@ -170,9 +170,7 @@ def test_a_recreate_rollout_is_blamed_for_the_outage_that_it_starts(stage, on_ca
     on_call.wait_for(r"^(?!.*\(untested\)).*State: +healthy.*rolled back to an earlier revision")
 
 
-def test_a_helm_release_returns_to_its_last_working_revision_and_can_be_upgraded(
-    stage, on_call, helm, tmp_path
-):
+def test_a_helm_release_is_restored_with_helm_and_gets_no_command(stage, on_call, helm, tmp_path):
     def upgrade(checksum, pool, image=stage.image):
         manifest = make_deployment(
             stage, "stock", image=image, envFrom=[{"configMapRef": {"name": "settings"}}]
@@ -197,35 +195,26 @@ def test_a_helm_release_returns_to_its_last_working_revision_and_can_be_upgraded
     upgrade("1", 1)
     stage.wait_for_rollout("stock")
     on_call.wait_for("State: +healthy")
-    upgrade("1", 0)  # This upgrade breaks the ConfigMap without replacing the pod.
 
-    on_call.publish("pool: 2")
+    def restore(described):
+        """Deploy the image that worked, with the tool that the description names."""
+        assert "rollout undo deployment" not in described
+        assert "helm rollback" not in described
+        image = re.search(r"started successfully with (\S+) at ", described)[1]
+        assert image == stage.image
+        upgrade("1", 1, image=image)
+        stage.wait_for_rollout("stock")
+        on_call.wait_for("State: +healthy")
+
+    advice = "State: +failing.*of this workload with helm"
     upgrade("2", 0)
-    on_call.wait_for("State: +failing")
-    upgrade("3", 0)
-    described = on_call.wait_for(r"State: +failing(.*helm rollback){2}")
+    described = on_call.wait_for(advice)
     assert "annotation checksum/config" in described
     assert "may be a ConfigMap or a Secret" in described
-    assert "cannot tell" in described
-    remedy = list_remedies(described)[0]
-    assert remedy.startswith("helm rollback shop")
-    for _ in range(2):
-        on_call.follow(remedy)
-        assert helm.json("history", "shop", namespace=stage.namespace)[-1]["description"] == "Rollback to 1"
-    on_call.wait_for(r"State: +healthy.*stock.yaml published \(version 2\)[^\n]* \(untested\)")
+    restore(described)
 
-    upgrade("4", 4)
-    stage.wait_for_rollout("stock")
-    on_call.wait_for(r"stock.yaml published \(version 2\)[^\n(]*\n")
-
-    # One change outside of Helm both modifies a field of the release and adds another field.
-    container = {"name": "app", "image": BAD_IMAGE, "env": [{"name": "POOL", "value": "0"}]}
-    patch = json.dumps({"spec": {"template": {"spec": {"containers": [container]}}}})
-    stage.kubectl("patch", "deployment/stock", "-p", patch, namespace=stage.namespace)
-    on_call.follow(list_remedies(on_call.wait_for("State: +failing.*helm rollback"))[0])
-    stage.wait_for_rollout("stock", 60)
-    upgrade("5", 5, image="rollbook/registry:dev")
-    stage.wait_for_rollout("stock", 60)
+    upgrade("3", 0, image=BAD_IMAGE)
+    restore(on_call.wait_for(advice))
 
 
 # The application exits as soon as its sidecar has no healthy instance of `payments`.

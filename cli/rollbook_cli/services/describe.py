@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 import textwrap
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
@@ -182,7 +183,12 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
         for key, each in found["overrides"].items()
     ]
     settings = {k: v for k, v in msgspec.to_builtins(found["settings"] or {}).items() if v not in (None, {})}
+    scope = ["--namespace", key.namespace, "--group", key.group]
+    online = [f"rollbook online {shlex.join([key.name, each, *scope])}" for each in leads.offline_instances]
     sections = {
+        "All instances that could receive traffic are offline. To bring them back": "\n".join(
+            map(make_visible, online)
+        ),
         "Failing pods": failure and _format_failing_pods(failure),
         "Dependencies that failed first": "\n".join(
             make_visible(f"{each.key} since {format_time(each.since)} UTC: {each.because}")

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 MAX_DIFFS: Final = 5
 MAX_DIFF_LINES: Final = 10
+_UNITS: Final = ((86400, "day"), (3600, "hour"), (60, "minute"))
 
 
 @api_command("timeline")
@@ -137,27 +138,24 @@ def _describe_silence(replicas: list[int]) -> str:
 
 async def format_suspects(api: ApiClient, found: Suspects, since: float) -> str:
     """Describe the suspects of a failure that began at ``since``, with their diffs and remedies."""
-    if found.suspects:
-        lines = ["These are leads, not proven causes. The most likely change is first."]
-        if found.is_ambiguous:
-            lines = [
-                "Several changes are untested, so Rollbook cannot tell which one is the cause.",
-                "Try the remedies in order.",
-            ]
-    elif found.recorded_since < since:
-        lines = ["None found among the rollouts and the configurations that you can read."]
+    if found.offline_instances:
+        lines = ["No change explains why instances are offline."]
+    elif found.main_suspect is None:
+        lines = ["No change that you can read is a likely cause, so Rollbook cannot tell why it is failing."]
+    elif found.is_ambiguous:
+        lines = [
+            "Several changes are untested, so Rollbook cannot tell which one is the cause.",
+            "Try the remedies in order.",
+        ]
     else:
-        lines = ["Unknown; run `rollbook timeline`."]
+        lines = ["These are leads, not proven causes. The most likely change is first."]
+    lines.append("Rollbook does not see Secrets or ordinary ConfigMaps.")
     for number, suspect in enumerate(found.suspects):
         lines += map(make_visible, _describe_suspect(suspect, since))
         has_diff = suspect.previous_version and not suspect.is_undone
         if has_diff and number < MAX_DIFFS:
             lines += await _fetch_diff(api, suspect)
-        lines.append(make_visible(f"  {_describe_remedy(suspect)}"))
-        if suspect.command.startswith("helm"):
-            lines.append(
-                "  This undoes every upgrade of the release since a container last started successfully."
-            )
+        lines += map(make_visible, _describe_options(suspect))
     if found.recorded_since > since - SUSPECT_SECONDS:
         lines.append(f"Changes before {format_time(found.recorded_since)} UTC may be missing.")
     if found.silent_replicas:
@@ -170,9 +168,10 @@ def format_latest_changes(found: Suspects) -> str:
     for each in found.latest_changes:
         mark = " (undone)" if each.is_undone else " (untested)" if each.is_untested else ""
         lines.append(f"{format_time(each.change.at)} UTC  {_describe_change(each.change)}{mark}")
-        if each.is_untested and each.change.kind == CONFIG and not found.failure:
-            lines.append("  No container has started with it and become ready, so the next pod may fail.")
-            lines.append(f"  {_describe_remedy(each)}")
+        if found.needs_remedy(each):
+            if each.is_untested:
+                lines.append("  No container has started with it and become ready, so the next pod may fail.")
+            lines += _describe_options(each)
     lines = lines or [f"None found since {format_time(found.recorded_since)} UTC."]
     return "\n".join(map(make_visible, lines))
 
@@ -204,24 +203,51 @@ def _describe_suspect(suspect: Suspect, since: float) -> list[str]:
     return lines
 
 
-def _describe_remedy(suspect: Suspect) -> str:  # noqa: PLR0911  # one case per remedy
+def _describe_options(suspect: Suspect) -> list[str]:
+    lines = []
+    if suspect.is_undone:
+        lines.append("It has already been rolled back.")
+        if not suspect.previous_version:
+            return [f"  {lines[0]}"]
+        lines.append("Try another version only if the service still fails after it has received the rollback.")
+    if suspect.working_images:
+        images = ", ".join(suspect.working_images)
+        when = f" at {format_time(suspect.worked_at)} UTC" if suspect.worked_at else ""
+        lines.append(
+            f"A pod of revision {suspect.working_revision} started successfully with {images}{when}."
+        )
+    lines.append(_describe_remedy(suspect))
+    for each in suspect.earlier_versions:
+        facts = [f"ran for {_format_span(each.seconds)}", *each.facts]
+        lines.append(f"  Version {each.version}: {', '.join(facts)}")
+    return [f"  {line}" for line in lines]
+
+
+def _format_span(seconds: float) -> str:
+    unit, name = next((each for each in _UNITS if seconds >= each[0]), (1, "second"))
+    return format_count(int(seconds // unit), name)
+
+
+def _describe_remedy(suspect: Suspect) -> str:
     entry = suspect.change
     scope = ["--namespace", entry.namespace, "--group", entry.group]
-    if suspect.is_undone:
-        return "It has already been rolled back."
     if suspect.command:
         return f"To roll back: {suspect.command}"
     if entry.gray != FORMAL:
         return f"To stop it: rollbook config gray stop {shlex.join([entry.name, entry.gray, *scope])}"
     if suspect.working_revision:
-        tool = suspect.managed_by or "the tool that deploys this workload"
-        return f"Use {tool} to restore revision {suspect.working_revision}, which worked."
+        tool = (
+            f"{suspect.managed_by}, the last tool that deployed it"
+            if suspect.managed_by
+            else "your own tools"
+        )
+        return f"Restore revision {suspect.working_revision} of this workload with {tool}."
     if suspect.managed_by and entry.kind == CONFIG:
         return f"Restore the content in {suspect.managed_by}, which manages it."
     if suspect.previous_version:
         arguments = shlex.join([entry.name, str(suspect.previous_version), *scope])
         return f"To roll back: rollbook config rollback {arguments}"
-    return "No earlier version is known to be safe to roll back to."
+    return "No earlier version is left to try."
 
 
 async def _fetch_diff(api: ApiClient, suspect: Suspect) -> list[str]:

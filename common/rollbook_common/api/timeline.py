@@ -8,6 +8,7 @@ import msgspec
 
 from rollbook.model.configs import FORMAL, ConfigKey
 from rollbook.model.identifiers import ServiceKey
+from rollbook.phrases import gettext_noop
 from rollbook_common.api.failures import Failure
 
 CONFIG: Final = "config"
@@ -110,14 +111,37 @@ class Timeline(msgspec.Struct, kw_only=True):
     silent_replicas: list[int] = []
 
 
+class EarlierVersion(msgspec.Struct, frozen=True, kw_only=True):
+    """A version of a configuration that was current for `seconds`.
+
+    `has_started` is true if a container of the service is known to have started with it and become ready.
+    `is_broken` is true if it has a syntax error, and `is_undone` if it was rolled back during the failure.
+    """
+
+    version: int
+    seconds: float
+    has_started: bool = False
+    is_broken: bool = False
+    is_undone: bool = False
+
+    @property
+    def facts(self) -> list[str]:
+        facts = {
+            gettext_noop("pods started with it"): self.has_started,
+            gettext_noop("syntax error"): self.is_broken,
+            gettext_noop("already rolled back"): self.is_undone,
+        }
+        return [text for text, is_true in facts.items() if is_true]
+
+
 class Suspect(msgspec.Struct, kw_only=True):
     """A rollout or a configuration change that may have made a service fail.
 
-    For a configuration, `previous_version` is the version to roll back to, or 0 if there is no safe one. If
-    `managed_by` names a ConfigMap or a bridge, the content must be restored there. For a rollout,
-    `working_revision` is the hash of the last revision that is known to have worked, and `command` returns to
-    it. If there is no suitable command, `managed_by` names the tool that deploys the workload, if it is
-    known.
+    For a configuration, `previous_version` is the next of the `earlier_versions` to try, or 0 if none is
+    left. If `managed_by` names a ConfigMap or a bridge, the content must be restored there. For a rollout,
+    `working_revision` is the hash of the last revision that became ready, with `working_images`, at
+    `worked_at`. `command` returns to it, unless another tool, which `managed_by` names, may control the
+    workload.
 
     `is_cleared` is true if a container of the service has started with the change and become ready, and null
     if that is unknown. `is_current` is false if another change has followed, and `is_undone` is true if the
@@ -134,6 +158,9 @@ class Suspect(msgspec.Struct, kw_only=True):
     command: str = ""
     working_revision: str = ""
     is_cleared: bool | None = None
+    working_images: tuple[str, ...] = ()
+    worked_at: float = 0.0
+    earlier_versions: list[EarlierVersion] = []
 
     @property
     def is_untested(self) -> bool:
@@ -146,6 +173,8 @@ class Suspects(msgspec.Struct, kw_only=True):
     The list has at most one entry for each configuration and revision, and is empty if the service is not
     failing. `failed_dependencies` lists the services that it calls, directly or indirectly, and that began to
     fail first, starting with the earliest. `latest_changes` is set even if the service is not failing.
+    `offline_instances` lists up to five instances if all that could receive traffic were taken offline.
+    `instance_failed_at` is the last time at which any instance was seen to be failing.
 
     The lists can lack changes from before `recorded_since`, which is usually the last restart, and changes
     whose clients were connected to one of the `silent_replicas`.
@@ -157,6 +186,23 @@ class Suspects(msgspec.Struct, kw_only=True):
     failure: Failure | None = None
     failed_dependencies: list[Failure] = []
     latest_changes: list[Suspect] = []
+    offline_instances: list[str] = []
+    instance_failed_at: float = 0.0
+
+    @property
+    def main_suspect(self) -> Suspect | None:
+        """The most likely change that has not been cleared. A plain restart only exposes another change."""
+        leads = (
+            s for s in self.suspects if not (s.is_cleared or s.is_undone or s.change.action == RESTARTED)
+        )
+        return None if self.offline_instances else next(leads, None)
+
+    def needs_remedy(self, latest: Suspect) -> bool:
+        """Whether to offer a rollback of one of the `latest_changes`, although the service is not failing."""
+        if self.failure or latest.is_undone or latest.change.kind != CONFIG:
+            return False
+        is_risky = latest.is_untested and not latest.change.restored_version
+        return is_risky or self.instance_failed_at > latest.change.at
 
     @property
     def is_ambiguous(self) -> bool:

@@ -41,7 +41,7 @@ class Manager(NamedTuple):
     """The tool that deploys a workload. `PodDetails` explains the fields."""
 
     managed_by: str = ""
-    helm_release: str = ""
+    can_undo: bool = False
 
 
 def make_workload_path(namespace: str, workload: str) -> str:
@@ -54,29 +54,22 @@ def find_manager(metadata: _Object) -> Manager:
     """Return the tool that deploys a workload, given the workload's metadata."""
     if owner := find_controller(metadata):
         return Manager(f"{owner['kind']} {owner['name']}")
-    writers = [
-        each
-        for each in metadata.get("managedFields") or ()
-        if "f:template" in (each.get("fieldsV1") or {}).get("f:spec", {})
+    specs = [
+        (each, (each.get("fieldsV1") or {}).get("f:spec", {}))
+        for each in sorted(metadata.get("managedFields") or (), key=lambda each: each.get("time", ""))
     ]
-    annotations = metadata.get("annotations") or {}
-    if release := annotations.get("meta.helm.sh/release-name"):
-        namespace = annotations.get("meta.helm.sh/release-namespace") or metadata["namespace"]
-        latest = max(writers, key=lambda each: each.get("time", ""))["manager"] if writers else "helm"
-        if latest == "helm-controller":
-            return Manager("Flux")
-        if latest.startswith("helm"):
-            return Manager(f"Helm release {release}", f"{namespace}/{release}")
-        # Someone has changed the workload outside of Helm. This causes a conflict only with Helm 4, which
-        # uses server-side apply.
-        has_conflict = any(each.get("operation") == "Apply" for each in writers)
-        return Manager("", f"{namespace}/{release}" if has_conflict else "")
-    # A GitOps tool would revert an undo, and a tool that uses server-side apply would report a conflict.
-    for each in writers:
-        name = each.get("manager", "")
-        if name.startswith("argocd") or each.get("operation") == "Apply":
-            return Manager(name)
-    return Manager()
+    # Argo CD can adopt a workload without writing its template, and would then revert an undo.
+    writers = [each for each, spec in specs if "f:template" in spec or each["manager"].startswith("argocd")]
+    # After an undo, a server-side apply reports a conflict, even if kubectl performs it.
+    tools = [
+        each["manager"]
+        for each in writers
+        if not each["manager"].startswith("kubectl") or each.get("operation") == "Apply"
+    ]
+    if tools:
+        return Manager(tools[-1])
+    is_paused = any("f:paused" in spec for _, spec in specs)  # kubectl does not undo a paused Deployment.
+    return Manager(can_undo=bool(writers) and not is_paused)
 
 
 def hash_template(pod: _Object, containers: list[_Object], revision: str) -> str:

@@ -51,8 +51,9 @@ class HealthReporter:
         health = self._reports[uid] = read_pod_health(pod, default_namespace, previous, time.time())
         if (details := health.details) is None:
             return health
-        if previous is not None and previous.managed_by != UNKNOWN_MANAGER:
-            return self._set_manager(uid, Manager(previous.managed_by, previous.helm_release))
+        # Another tool may have taken over since the pod started, so a new problem repeats the lookup.
+        if previous and previous.managed_by != UNKNOWN_MANAGER and (previous.problem or not details.problem):
+            return self._set_manager(uid, Manager(previous.managed_by, previous.can_undo))
         if not (path := make_workload_path(details.namespace, details.workload)):
             return health
         if details.problem is not None and not health.terminating:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import math
 import sys
+import time
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook_common.api.failures import UNKNOWN_MANAGER, FailureReport
-from rollbook_common.api.timeline import CONFIG, PODS_FAILING, Suspect, Suspects
+from rollbook_common.api.timeline import CONFIG, PODS_FAILING, ROLLOUT_UNDONE, Suspect, Suspects
 from rollbook_common.program.pacing import paced, run_paced
 from rollbook_registry.auth.core.config_access import is_dubbo_interface, is_dubbo_metadata
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
@@ -25,9 +26,11 @@ from rollbook_registry.incidents.core.suspect_rules import (
     rank_suspects,
 )
 from rollbook_registry.incidents.core.undo_commands import make_undo_command
-from rollbook_registry.incidents.core.workloads import list_main_services
 from rollbook_registry.incidents.timeline_entries import describe_change, describe_workload_event
 from rollbook_registry.incidents.usage import merge_periods
+from rollbook_registry.naming.model.overrides import instance_ref
+from rollbook_registry.naming.reports.client_health import is_failure
+from rollbook_registry.naming.reports.explanations import explain_with_reasons
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -52,6 +55,7 @@ if TYPE_CHECKING:
 
 MAX_LATEST_CHANGES: Final = 5
 MAX_DEPENDENCIES: Final = 5
+MAX_OFFLINE: Final = 5
 _END_OF_TIME: Final = sys.float_info.max
 
 
@@ -105,7 +109,10 @@ class SuspectFinder:
         evidence = [each for each in usage.evidence if key in each.services]
         uids = [uid for each in evidence for uid in each.pods]
         used = (await self._ask(UsageQuestion(pods=uids))).pod_configs if uids else []
-        times = FailureTimes(_END_OF_TIME, _END_OF_TIME, _find_cleared_at(evidence), window=math.inf)
+        failures = self._list_failure_times(key, usage.workloads)
+        times = FailureTimes(_END_OF_TIME, _END_OF_TIME, _find_cleared_at(evidence), math.inf, failures)
+        found.offline_instances = self._list_offline_instances(key)
+        found.instance_failed_at = self._find_last_instance_failure(key)
         changes = [
             *await self._list_configs(viewer, key, times, usage, [config for _, config in used]),
             *_list_rollouts(key, times, usage.workloads, evidence),
@@ -118,6 +125,34 @@ class SuspectFinder:
             if n < MAX_LATEST_CHANGES or each.is_untested
         ]
         return found
+
+    def _list_failure_times(self, key: ServiceKey, report: WorkloadReport) -> list[float]:
+        times = [each.at for each in self._registry.history.service_events(key) if is_failure(each)]
+        return times + [e.at for e in report.events if e.action == PODS_FAILING and key in e.services]
+
+    def _find_last_instance_failure(self, key: ServiceKey) -> float:
+        service = self._registry.catalog.services.get(key)
+        unhealthy = {name for name, each in service.instances.items() if not each.healthy} if service else ()
+        failures = filter(is_failure, self._registry.history.service_events(key))
+        return max((time.time() if each.key in unhealthy else each.at for each in failures), default=0.0)
+
+    def _list_offline_instances(self, key: ServiceKey) -> list[str]:
+        """Return the instances that an override keeps offline, if no other instance can receive traffic."""
+        catalog = self._registry.catalog
+        service = catalog.services.get(key)
+        if service is None or is_available(service):
+            return []
+        candidates = [each for each in service.instances.values() if each.healthy or not service.healthy]
+        if any(each.enabled for each in candidates):
+            return []
+        offline = []
+        for each in candidates[:MAX_OFFLINE]:
+            override = explain_with_reasons(
+                catalog, instance_ref(key, each), self._registry.now()
+            ).response.override
+            if override is not None and override.enabled is False:
+                offline.append(each.key)
+        return offline
 
     async def _ask(self, question: UsageQuestion) -> UsageReport:
         return await self._usage.ask_replicas(self._replication, question)
@@ -144,9 +179,9 @@ class SuspectFinder:
             evidence = [each for each in usage.evidence if key in each.services]
             # Another workload of the service may use other configurations, so prefer the failing ones.
             affected = [each for each in evidence if each.is_failing] or evidence
-            times = FailureTimes(
-                failure.since, service.latest, _find_cleared_at(affected) or _find_cleared_at(evidence)
-            )
+            cleared_at = _find_cleared_at(affected) or _find_cleared_at(evidence)
+            failures = self._list_failure_times(key, workloads)
+            times = FailureTimes(failure.since, service.latest, cleared_at, failures=failures)
             suspects = list(_list_rollouts(key, times, workloads, evidence, failure.pods))
             if not affected or not all(each.never_ran for each in affected):
                 uids = {pod.uid for pod in failure.pods}
@@ -154,6 +189,7 @@ class SuspectFinder:
                 suspects += await self._list_configs(viewer, key, times, usage, used)
             found[key] = Suspects(
                 suspects=rank_suspects(suspects, failure.since),
+                offline_instances=self._list_offline_instances(key),
                 recorded_since=usage.recorded_since,
                 silent_replicas=usage.silent_replicas,
                 failure=failure,
@@ -215,6 +251,7 @@ class SuspectFinder:
         return Suspect(
             change=describe_change(configs, key, found.record, viewer),
             previous_version=found.roll_back_to if key.gray == FORMAL else 0,
+            earlier_versions=found.earlier if key.gray == FORMAL else [],
             is_current=found.record.md5 == current.md5,
             is_undone=found.is_undone or (key.gray != FORMAL and current.is_deleted),
             managed_by=current.source,
@@ -255,22 +292,28 @@ def _list_rollouts(
     evidence: list[WorkloadEvidence],
     pods: Sequence[FailingPod] = (),
 ) -> Iterator[Suspect]:
-    # A workload's rollouts are listed only under its main services, which may not include this one.
-    names = {service}.union(*(list_main_services(each.services) for each in evidence))
     untested = {(each.namespace, each.workload): each.untested for each in evidence}
     rollouts: dict[tuple[str, str], list[WorkloadEvent]] = {}
     for event in reversed(workloads.events):
-        if event.action != PODS_FAILING and not names.isdisjoint(event.services):
-            rollouts.setdefault((event.namespace, event.workload), []).append(event)
+        key = event.namespace, event.workload
+        if event.action != PODS_FAILING and (service in event.services or key in untested):
+            rollouts.setdefault(key, []).append(event)
     for key, events in rollouts.items():
+        # An undo of an earlier rollout would also remove the later revisions that have worked.
+        current = [e for e in events if e.revision == events[0].revision and e.action != ROLLOUT_UNDONE]
+        undo_target = current[0].working_revision if current else ""
         for event, is_undone in choose_rollouts(events, times, untested.get(key, ())):
+            has_worked = event.working_revision not in untested.get(key, ())
+            can_undo = has_worked and not is_undone and event.working_revision == undo_target
             yield Suspect(
                 change=describe_workload_event(event, service),
                 previous_version=0,
                 is_current=event is events[0],
                 is_undone=is_undone,
                 is_cleared=event.revision not in untested[key] if key in untested and not is_undone else None,
-                command="" if is_undone else make_undo_command(event, pods),
-                working_revision=event.working_revision,
+                command=make_undo_command(event, pods) if can_undo else "",
+                working_revision=event.working_revision if has_worked else "",
+                working_images=event.working_images if has_worked else (),
+                worked_at=event.worked_at,
                 managed_by="" if event.managed_by == UNKNOWN_MANAGER else event.managed_by,
             )

@@ -80,7 +80,7 @@ class FakeCluster:
         health = read_health(pod, self._details.get(pod["metadata"]["uid"]))
         if health.details is not None:
             health = msgspec.structs.replace(
-                health, details=msgspec.structs.replace(health.details, **manager)
+                health, details=msgspec.structs.replace(health.details, **manager or {"can_undo": True})
             )
         self._details[health.uid] = health.details
         self._client.remove(*(entry.ref for entry in self._entries.get(health.uid, ())))

@@ -30,13 +30,13 @@ from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS
 from rollbook_registry.naming.reports.explanations import explain_with_reasons
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_common.api.outages import Outage
     from rollbook_common.api.split_callers import DubboSplitReport
-    from rollbook_common.api.timeline import Suspect, Suspects
+    from rollbook_common.api.timeline import Suspects
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
     from rollbook_registry.console.views.service_list import PageNumbers
@@ -118,7 +118,7 @@ class ServiceView(NamedTuple):
     topology: Topology | None = None
     suspects: Suspects | None = None
     incident: Incident | None = None
-    latest_changes: Sequence[Suspect] = ()
+    changes: Suspects | None = None
     dubbo: DubboSplitReport | None = None
 
 
@@ -187,7 +187,7 @@ def build_service_view(
         key=key,
         suspects=suspects if suspects and suspects.failure else None,
         incident=group_incidents([key], {key: suspects}, MAX_SUSPECTS)[0] if suspects else None,
-        latest_changes=suspects.latest_changes if suspects else (),
+        changes=suspects,
         outage=outage,
         private=private,
         unidentified_reason=gettext(UNIDENTIFIED_MACHINE_REASON),

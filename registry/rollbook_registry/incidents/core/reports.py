@@ -79,8 +79,8 @@ class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):
 class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A rollout, or the start of a failure.
 
-    ``working_revision`` is the last cleared revision before the event, and ``cleared_at`` is when a container
-    last started with it. ``managed_by`` and ``helm_release`` describe the first rollout that replaced it.
+    ``working_revision`` is the last cleared revision before the event, and ``worked_at`` is when a container
+    last started with it. ``managed_by`` and ``can_undo`` describe the workload as it is now.
     """
 
     at: float
@@ -93,9 +93,10 @@ class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True):
     images: tuple[str, ...]
     previous_images: tuple[str, ...]
     differences: tuple[str, ...] = ()
-    cleared_at: float = 0.0
+    working_images: tuple[str, ...] = ()
+    worked_at: float = 0.0
     managed_by: str = ""
-    helm_release: str = ""
+    can_undo: bool = False
 
 
 class WorkloadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

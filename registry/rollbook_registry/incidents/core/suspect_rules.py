@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_common.api.timeline import CONFIG, RESTARTED, ROLLOUT_UNDONE, SUSPECT_SECONDS
+from rollbook_common.api.timeline import CONFIG, RESTARTED, ROLLOUT_UNDONE, SUSPECT_SECONDS, EarlierVersion
 from rollbook_common.rollouts.change import Precedent, find_precedent
 
 if TYPE_CHECKING:
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 MAX_SUSPECTS: Final = 100
 MAX_VERSIONS: Final = 100
 """The number of recent versions to examine for each configuration."""
+MAX_EARLIER_VERSIONS: Final = 5
 
 
 class FailureTimes(NamedTuple):
@@ -32,12 +33,14 @@ class FailureTimes(NamedTuple):
         latest: The latest time at which a pod failed. A second bad change can prolong a failure.
         cleared_at: The latest start of a container that then became ready, or 0 if that is unknown.
         window: The length of the period before the failure in which any change is a suspect.
+        failures: The recent times at which an instance or a workload of the service began to fail.
     """
 
     since: float
     latest: float
     cleared_at: float = 0.0
     window: float = SUSPECT_SECONDS
+    failures: Sequence[float] = ()
 
     def covers(self, at: float, *, is_untested: bool) -> bool:
         return at <= self.latest and (is_untested or at >= self.since - self.window)
@@ -46,8 +49,9 @@ class FailureTimes(NamedTuple):
 class SuspectVersion(NamedTuple):
     record: ConfigRecord
     is_cleared: bool | None
-    is_undone: bool = False
-    roll_back_to: int = 0
+    is_undone: bool
+    roll_back_to: int
+    earlier: list[EarlierVersion]
 
 
 def choose_version(
@@ -75,41 +79,45 @@ def choose_version(
         # Skip a publish that left the content unchanged, and a first version that has been cleared.
         and (previous.md5 != record.md5 if previous else not is_cleared(record))
     ]
-    suspect = next((each for each in changes if each.changed_at <= times.since), None)
-    if suspect is None or _is_abandoned(suspect, versions) or is_cleared(suspect):
-        later = (e for e in changes if e.changed_at > times.since and not _is_rollback(e, versions))
-        suspect = next(later, suspect)
-    if suspect is None:
+    if not changes:
         return None
-    found = SuspectVersion(suspect, is_cleared(suspect), _is_abandoned(suspect, versions))
-    # Undoing a rollback would restore the content that someone has rejected.
-    if found.is_undone or (_is_rollback(suspect, versions) and not is_broken(suspect)):
-        return found
-    usable = (
-        each
-        for each in _list_older(suspect, versions)
-        if not (
-            each.is_deleted or each.md5 == suspect.md5 or is_broken(each) or _is_abandoned(each, versions)
-        )
-    )
-    # Return to the last cleared version. If none is known, return to the previous one.
-    previous = next(usable, None)
-    target = next(filter(is_cleared, itertools.chain([previous], usable)), previous) if previous else None
-    return found._replace(roll_back_to=target.version if target else 0)
+    suspect, current = changes[0], versions[0]
+    tried = _list_tried_content(versions, times)
+    earlier, seen = [], {suspect.md5, current.md5}
+    for successor, record in itertools.pairwise(versions):
+        if record.version < suspect.version and not record.is_deleted and record.md5 not in seen:
+            seen.add(record.md5)
+            earlier.append(
+                EarlierVersion(
+                    version=record.version,
+                    seconds=successor.changed_at - record.changed_at,
+                    has_started=tested is not None and record.md5 == tested.md5,
+                    is_broken=bool(is_broken(record)),
+                    is_undone=record.md5 in tried,
+                )
+            )
+    target = next((each.version for each in earlier if not each.is_undone and not each.is_broken), 0)
+    is_undone = bool(tried) and suspect.md5 != current.md5
+    return SuspectVersion(suspect, is_cleared(suspect), is_undone, target, earlier[:MAX_EARLIER_VERSIONS])
 
 
-def _list_older(record: ConfigRecord, versions: Sequence[ConfigRecord]) -> list[ConfigRecord]:
-    return [each for each in versions if each.version < record.version]
-
-
-def _is_abandoned(record: ConfigRecord, versions: Sequence[ConfigRecord]) -> bool:
-    if record.is_deleted:
-        return not versions[0].is_deleted
-    return find_precedent(record.md5, versions) is Precedent.ABANDONED
-
-
-def _is_rollback(record: ConfigRecord, versions: Sequence[ConfigRecord]) -> bool:
-    return find_precedent(record.md5, _list_older(record, versions)) is Precedent.SERVED
+def _list_tried_content(versions: Sequence[ConfigRecord], times: FailureTimes) -> set[str]:
+    """Return the hashes of the content that the latest attempts to repair the service have rolled back."""
+    tried = set()
+    for position, (record, replaced) in enumerate(itertools.pairwise(versions), 1):
+        at = record.changed_at
+        if at > times.since:
+            # A ConfigMap is rolled back by publishing its earlier content.
+            is_attempt = find_precedent(record.md5, versions[position:]) is Precedent.SERVED
+            is_attempt = is_attempt or bool(record.restored_version)
+        else:
+            # The service may have recovered briefly after the rollback, so that a new failure has begun.
+            was_failing = any(at - SUSPECT_SECONDS <= each <= at for each in times.failures)
+            is_attempt = was_failing and bool(record.restored_version)
+        if not is_attempt:
+            break
+        tried.add(replaced.md5)
+    return tried
 
 
 def choose_rollouts(

@@ -30,7 +30,7 @@ from rollbook_registry.incidents.core.reports import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     from rollbook.protocol import PodDetails, PodHealth, PodProblem
     from rollbook_common.program.pausable_computations import Steps
@@ -51,18 +51,16 @@ _PROBATION: Final = 60.0
 """A container without a probe is ready immediately, so it must run this many seconds to prove its start."""
 _MAX_RECREATE_GAP: Final = 30.0
 """Seconds without pods after which a workload is considered to have been scaled to zero."""
+_MAX_REPORT_DELAY: Final = 30.0
+"""Seconds that can pass between the creation of a pod and the operator's report on it."""
 
 
 @dataclasses.dataclass(slots=True)
 class _Revision:
-    """A revision of a workload. ``sample`` is one of its pods.
-
-    ``at`` is when its first pod was created. ``cleared_at`` is the last successful start before that time.
-    """
+    """A revision of a workload. ``sample`` is one of its pods, and ``at`` is when its first pod appeared."""
 
     sample: PodDetails
     at: float
-    cleared_at: float = 0.0
 
 
 @dataclasses.dataclass(slots=True)
@@ -70,6 +68,7 @@ class _Workload:
     """What is known about one workload. It is kept for some time after its last pod is gone.
 
     Attributes:
+        served: Each service that the workload has ever registered, and the last revision that did so.
         revisions: The revisions that have not been undone. The last one is current.
         present: The hashes of the revisions that had pods in the previous scan.
         live_at: When the workload was last seen with a pod that was not terminating.
@@ -78,6 +77,7 @@ class _Workload:
     """
 
     services: tuple[ServiceKey, ...]
+    served: dict[ServiceKey, str] = dataclasses.field(default_factory=dict)
     revisions: list[_Revision] = dataclasses.field(default_factory=list)
     present: tuple[str, ...] = ()
     pods: tuple[str, ...] = ()
@@ -89,9 +89,9 @@ class _Workload:
     never_ran: bool = False
     failure: FailingWorkload | None = None
 
-    def find_latest_start(self, before: float = math.inf) -> float:
-        starts = (*self.starts.values(), *(each.started_at for each in self.on_probation.values()))
-        return max((each for each in starts if each < before), default=0.0)
+    def find_latest_start(self, revision: str | None = None) -> float:
+        starts = (*self.starts.items(), *((e.revision, e.started_at) for e in self.on_probation.values()))
+        return max((at for each, at in starts if revision in {None, each}), default=0.0)
 
     def count_cleared_revisions(self) -> int:
         """Return the length of ``revisions`` up to the last one with which a container has become ready."""
@@ -105,7 +105,7 @@ class _Workload:
 class _Event:
     """A raw event. Its services and image IDs become known later, so it is described only when read.
 
-    ``working`` is the last cleared revision, and ``successor`` is the revision that replaced it.
+    ``working`` is the last cleared revision.
     """
 
     at: float
@@ -115,7 +115,6 @@ class _Event:
     previous: _Revision | None = None
     differences: tuple[str, ...] = ()
     working: _Revision | None = None
-    successor: _Revision | None = None
 
 
 def list_main_services(services: tuple[ServiceKey, ...]) -> tuple[ServiceKey, ...]:
@@ -138,12 +137,13 @@ class WorkloadTracker:
         self._workloads: dict[tuple[str, str], _Workload] = {}
         self._events: deque[_Event] = deque(maxlen=MAX_EVENTS)
         self._is_current = False
+        self._scanned_at = math.inf
         self.listeners: list[Callable[[ServiceKey], None]] = []
 
     def scan_pods(self, pods: Iterable[PodHealth] | None, now: float) -> Steps[None]:
         """Update all workloads. ``pods`` is ``None`` if the operator is not reporting to this replica."""
         if pods is None:
-            self._is_current = False
+            self._is_current, self._scanned_at = False, math.inf
             return
         by_workload: dict[tuple[str, str], _Pods] = {}
         for pod in pods:
@@ -165,16 +165,13 @@ class WorkloadTracker:
                 self._workloads[key] = self._workloads.pop(key)
         for key in [key for key in self._workloads if key not in by_workload][:-MAX_EMPTY_WORKLOADS]:
             del self._workloads[key]
-        self._is_current = bool(by_workload or empty)
+        self._is_current, self._scanned_at = bool(by_workload or empty), now
 
     def _update_workload(self, workload: _Workload, pods: _Pods, now: float) -> None:
         before = workload.failure, workload.present
         live = [(pod, details) for pod, details in pods if not pod.terminating]
         workload.pods = tuple(pod.uid for pod, _ in live[:MAX_LISTED_PODS])
-        for pod, _ in live:
-            if services := self._find_services(pod.uid):
-                workload.services = tuple(sorted(services, key=lambda s: (":" in s.name, s))[:_MAX_SERVICES])
-                break
+        self._update_services(workload, live)
         healthy = {pod.uid: each for pod, each in live if each.ready_at and not _find_failure(each, now)}
         _record_starts(workload, {pod.uid for pod, _ in live}, healthy, now)
         self._update_revisions(workload, pods, now)
@@ -186,6 +183,17 @@ class WorkloadTracker:
             for listener in self.listeners:
                 for service in workload.services:
                     listener(service)
+
+    def _update_services(self, workload: _Workload, live: _Pods) -> None:
+        by_revision: dict[str, list[ServiceKey]] = {}
+        for pod, details in sorted(live, key=lambda each: each[1].created_at):
+            if details.revision not in by_revision and (services := self._find_services(pod.uid)):
+                by_revision[details.revision] = _sort_services(services)[:_MAX_SERVICES]
+        for revision, keys in by_revision.items():
+            workload.served |= dict.fromkeys(keys, revision)
+        workload.services = tuple(next(iter(by_revision.values()), workload.services))
+        for key in list(workload.served)[: -2 * _MAX_SERVICES]:
+            del workload.served[key]
 
     def _update_revisions(self, workload: _Workload, pods: _Pods, now: float) -> None:
         oldest: dict[str, PodDetails] = {}
@@ -213,14 +221,14 @@ class WorkloadTracker:
             )
         current = workload.revisions[-1]
         if (sample := live.get(current.sample.revision)) is not None:
-            # Keep the first image IDs and the first manager that become known for the revision.
+            # Keep the first image IDs that become known, and the manager until another one is known.
             known = current.sample
-            manager = sample if known.managed_by == UNKNOWN_MANAGER else known
+            manager = known if sample.managed_by == UNKNOWN_MANAGER else sample
             current.sample = msgspec.structs.replace(
                 sample,
                 image_ids=known.image_ids or sample.image_ids,
                 managed_by=manager.managed_by,
-                helm_release=manager.helm_release,
+                can_undo=manager.can_undo,
             )
 
     def _switch_revision(self, workload: _Workload, new: _Revision, at: float) -> None:
@@ -236,8 +244,10 @@ class WorkloadTracker:
                 event.action = ROLLOUT_UNDONE
                 del revisions[hashes.index(new.sample.revision) :]
             elif cleared := workload.count_cleared_revisions():
-                event.working, event.successor = [*revisions, new][cleared - 1 : cleared + 1]
-                new.cleared_at = workload.find_latest_start(before=new.sample.created_at)
+                event.working = revisions[cleared - 1]
+        elif new.at > self._scanned_at - _MAX_REPORT_DELAY:
+            # The workload is new, rather than one that was already running when the operator connected.
+            self._events.append(_Event(at, ROLLED_OUT, workload, new))
         revisions.append(new)
         del revisions[:-_MAX_REVISIONS]
 
@@ -284,21 +294,38 @@ class WorkloadTracker:
         )
 
     def list_evidence(self, names: Collection[str]) -> list[WorkloadEvidence]:
-        """Describe the workloads of the services that have the given names."""
-        return [
-            WorkloadEvidence(
-                namespace=namespace,
-                workload=name,
-                services=each.services,
-                is_failing=each.failure is not None,
-                cleared_at=each.find_latest_start(),
-                untested=[r.sample.revision for r in each.revisions[each.count_cleared_revisions() :]],
-                never_ran=each.never_ran,
-                pods=[*each.pods, *each.failed_pods],
-            )
-            for (namespace, name), each in self._workloads.items()
-            if self._is_current and any(key.name in names for key in each.services)
-        ]
+        """Describe the workloads that serve, or have served, the services that have the given names."""
+        workloads = self._workloads.items() if self._is_current else ()
+        return [found for key, each in workloads for found in _describe_evidence(*key, each, names)]
+
+
+def _sort_services(services: Iterable[ServiceKey]) -> list[ServiceKey]:
+    return sorted(services, key=lambda key: (":" in key.name, key))
+
+
+def _describe_evidence(
+    namespace: str, name: str, workload: _Workload, names: Collection[str]
+) -> Iterator[WorkloadEvidence]:
+    if not any(key.name in names for key in (*workload.services, *workload.served)):
+        return
+    hashes = [each.sample.revision for each in workload.revisions]
+    evidence = WorkloadEvidence(
+        namespace=namespace,
+        workload=name,
+        services=workload.services,
+        is_failing=workload.failure is not None,
+        cleared_at=workload.find_latest_start(),
+        untested=hashes[workload.count_cleared_revisions() :],
+        never_ran=workload.never_ran,
+        pods=[*workload.pods, *workload.failed_pods],
+    )
+    yield evidence
+    # A revision that no longer registers a service proves nothing for it, even if its pods are ready.
+    for key, revision in workload.served.items():
+        if key.name in names and key not in workload.services:
+            later = hashes[hashes.index(revision) + 1 :] if revision in hashes else hashes
+            cleared_at = workload.find_latest_start(revision)
+            yield msgspec.structs.replace(evidence, services=(key,), untested=later, cleared_at=cleared_at)
 
 
 def _record_starts(workload: _Workload, live: set[str], healthy: dict[str, PodDetails], now: float) -> None:
@@ -343,23 +370,26 @@ def _describe_event(event: _Event) -> WorkloadEvent:
     new, old = event.revision.sample, (event.previous or event.revision).sample
     # A restart can pull a different image for a tag such as `latest`, which makes it a real change.
     has_new_image = bool(new.image_ids and old.image_ids) and new.image_ids != old.image_ids
-    is_restart = event.action == ROLLED_OUT and set(event.differences) <= {RESTART_ANNOTATION}
+    is_new = event.action == ROLLED_OUT and event.previous is None
+    is_restart = event.action == ROLLED_OUT and not is_new and set(event.differences) <= {RESTART_ANNOTATION}
     differences = [each for each in event.differences if each not in {RESTART_ANNOTATION, "image"}]
     if has_new_image and new.images == old.images:
         differences.append("image digest")
-    successor = event.successor or event.revision
+    workload, working = event.workload, event.working and event.working.sample
+    served = _sort_services({*workload.services, *workload.served})
     return WorkloadEvent(
         at=event.at,
         action=RESTARTED if is_restart and not has_new_image else event.action,
-        services=list_main_services(event.workload.services),
+        services=tuple(key for key in served if ":" not in key.name) or tuple(served[:1]),
         namespace=new.namespace,
         workload=new.workload,
         revision=new.revision,
-        working_revision=event.working.sample.revision if event.working else "",
-        images=tuple(image for image in new.images if image not in old.images),
+        working_revision=working.revision if working else "",
+        images=tuple(image for image in new.images if is_new or image not in old.images),
         previous_images=tuple(image for image in old.images if image not in new.images),
         differences=tuple(differences),
-        cleared_at=successor.cleared_at,
-        managed_by=successor.sample.managed_by,
-        helm_release=successor.sample.helm_release,
+        working_images=working.images if working else (),
+        worked_at=workload.find_latest_start(working.revision) if working else 0.0,
+        managed_by=workload.revisions[-1].sample.managed_by,
+        can_undo=workload.revisions[-1].sample.can_undo,
     )

@@ -13,10 +13,8 @@ from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator.core.pod_workloads import find_manager
 from rollbook_operator.pods.health_reporter import HealthReporter
 
-HELM = {"meta.helm.sh/release-name": "shop", "meta.helm.sh/release-namespace": "apps"}
 
-
-def make_metadata(*writers, annotations=None):
+def make_metadata(*writers):
     """Return a workload's metadata. The writers of its template are listed from the oldest to the newest."""
     fields = [
         {
@@ -33,26 +31,37 @@ def make_metadata(*writers, annotations=None):
         "time": "2028",
         "fieldsV1": {"f:spec": {"f:replicas": {}}},
     }
-    return {"namespace": "shop", "annotations": annotations, "managedFields": [scaler, *fields]}
+    return {"namespace": "shop", "managedFields": [scaler, *fields]}
+
+
+def add_writer(name, fields):
+    """Return the metadata of a workload that kubectl created, and that ``name`` has changed since."""
+    metadata = make_metadata(("kubectl-create", "Update"))
+    metadata["managedFields"].append({"manager": name, "operation": "Update", "fieldsV1": fields})
+    return metadata
 
 
 @pytest.mark.parametrize(
     ("metadata", "expected"),
     [
-        (make_metadata(("kubectl-client-side-apply", "Update")), ("", "")),
+        (make_metadata(("kubectl-client-side-apply", "Update"), ("kubectl-set", "Update")), ("", True)),
+        (make_metadata(("kubectl-set", "Update"), ("helm", "Apply")), ("helm", False)),
+        (make_metadata(("helm", "Apply"), ("kubectl-set", "Update")), ("helm", False)),
+        (make_metadata(("helm", "Update"), ("kubectl-set", "Update")), ("helm", False)),
+        (make_metadata(("helm", "Apply"), ("argocd-controller", "Update")), ("argocd-controller", False)),
         (
-            make_metadata(("kubectl-set", "Update"), ("helm", "Apply"), annotations=HELM),
-            ("Helm release shop", "apps/shop"),
+            make_metadata(("helm", "Apply"), ("kustomize-controller", "Apply")),
+            ("kustomize-controller", False),
         ),
+        (make_metadata(("HashiCorp", "Update")), ("HashiCorp", False)),
+        (make_metadata(("kubectl", "Apply")), ("kubectl", False)),
+        (make_metadata(), ("", False)),
+        (add_writer("argocd-controller", {"f:metadata": {}}), ("argocd-controller", False)),
+        (add_writer("kubectl-rollout", {"f:spec": {"f:paused": {}}}), ("", False)),
         (
-            make_metadata(("helm", "Apply"), ("kubectl-set", "Update"), annotations=HELM),
-            ("", "apps/shop"),
+            {"ownerReferences": [{"kind": "Revision", "name": "v1", "controller": True}]},
+            ("Revision v1", False),
         ),
-        (make_metadata(("helm", "Update"), ("kubectl-set", "Update"), annotations=HELM), ("", "")),
-        (make_metadata(("helm-controller", "Update"), annotations=HELM), ("Flux", "")),
-        (make_metadata(("argocd-controller", "Update")), ("argocd-controller", "")),
-        (make_metadata(("kustomize-controller", "Apply")), ("kustomize-controller", "")),
-        ({"ownerReferences": [{"kind": "Revision", "name": "v1", "controller": True}]}, ("Revision v1", "")),
     ],
 )
 def test_the_manager_of_a_workload(metadata, expected):
@@ -67,7 +76,7 @@ async def test_the_starting_pods_of_a_revision_share_a_lookup_that_delays_no_rep
         paths.append(path)
         if not is_permitted:
             raise KubeError(403, "Forbidden", "no")
-        return make_metadata(("helm", "Apply"), annotations=HELM)
+        return make_metadata(("helm", "Apply"))
 
     reporter = HealthReporter(SimpleNamespace(get_metadata=get_metadata), sent.update)
     pods = [make_pod("orders", "bbb", state="starting", number=n) for n in range(3)]
@@ -76,8 +85,13 @@ async def test_the_starting_pods_of_a_revision_share_a_lookup_that_delays_no_rep
     reporter.forget_pod(pods[2]["metadata"]["uid"])
     await asyncio.gather(*(task for task, _ in reporter._lookups.values()))
     assert paths == ["/apis/apps/v1/namespaces/shop/deployments/orders"]
-    assert [each.details.helm_release for each in sent.values()] == ["apps/shop"] * 2 * is_permitted
-    assert reporter.describe_pod(pods[0], "prod").details.helm_release == "apps/shop" * is_permitted
+    assert [each.details.managed_by for each in sent.values()] == ["helm"] * 2 * is_permitted
+    assert reporter.describe_pod(pods[0], "prod").details.managed_by == (
+        "helm" if is_permitted else "unknown"
+    )
+    reporter.describe_pod(make_pod("orders", "bbb"), "prod")
+    crashed = reporter.describe_pod(make_pod("orders", "bbb", state="crashing"), "prod")
+    assert crashed.details.managed_by == "unknown", "another tool may have taken over since the pod started"
     reporter.cancel_lookups()
 
 

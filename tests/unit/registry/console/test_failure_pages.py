@@ -92,7 +92,7 @@ async def test_a_service_with_a_crashing_pod_is_never_called_healthy(registry, a
         ("formal", {"previous_version": 1, "managed_by": "shop/app"}, "shop/app", "content in shop/app"),
         (
             "formal",
-            {"previous_version": 1, "is_undone": True},
+            {"is_undone": True},
             "already rolled back",
             "already been rolled back",
         ),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import shlex
 import time
 
 import msgspec
@@ -51,7 +53,10 @@ class Scene:
         return await self.report(make_pod("orders", revision, **options))
 
     async def describe(self, service="orders"):
-        arguments = ["describe", service, "-n", "prod", "--at", self.registry.url]
+        return await self.run_cli("describe", service, "-n", "prod")
+
+    async def run_cli(self, *arguments):
+        arguments = [*arguments, "--at", self.registry.url]
         return (await asyncio.to_thread(CliRunner().invoke, main, arguments)).output
 
     async def open(self, path=PAGE):
@@ -122,7 +127,7 @@ async def test_an_old_untested_change_comes_before_a_new_cleared_one(registry, m
         await scene.publish("pool: 0\nlevel: debug", age=6 * 86400)
         await scene.run(state="crashing", number=1)
         (suspect,) = (await explain(registry)).suspects
-        assert (suspect.is_cleared, suspect.change.version, suspect.previous_version) == (False, 3, 1)
+        assert (suspect.is_cleared, suspect.change.version, suspect.previous_version) == (False, 3, 2)
 
 
 async def test_a_cleared_rollout_follows_an_untested_configuration(scene):
@@ -213,9 +218,10 @@ async def test_a_configuration_stays_untested_after_the_rollout_is_undone(scene)
     ("manager", "remedy"),
     [
         ({}, "kubectl rollout undo deployment/orders"),
-        ({"managed_by": "Helm release shop", "helm_release": "shop/shop"}, "helm rollback shop -n shop $("),
-        ({"managed_by": "argocd-controller"}, "Use argocd-controller to restore revision aaa"),
-        ({"managed_by": "unknown"}, "Use the tool that deploys this workload to restore revision aaa"),
+        ({"managed_by": "helm"}, "Restore revision aaa of this workload with helm"),
+        ({"managed_by": "argocd-controller"}, "Restore revision aaa of this workload with argocd-controller"),
+        ({"managed_by": "unknown"}, "Restore revision aaa of this workload with your own tools"),
+        ({"can_undo": False}, "Restore revision aaa of this workload with your own tools"),
     ],
 )
 async def test_the_remedy_suits_the_tool_that_deploys_the_workload(scene, manager, remedy):
@@ -223,7 +229,92 @@ async def test_the_remedy_suits_the_tool_that_deploys_the_workload(scene, manage
     await scene.report(make_pod("orders", "bbb", image="app:2", state="crashing"), **manager)
     described = await scene.describe()
     assert remedy in described
-    assert ("rollout undo" in described) == (not manager)
+    for text in (described, await scene.open()):
+        assert ("rollout undo" in text) == (not manager)
+        assert "helm rollback" not in text
+        assert re.search(r"started successfully with \S*app:1\S* at ", text)
+
+
+async def test_no_command_is_offered_that_would_also_undo_a_later_working_revision(scene):
+    await scene.run("bbb", image="app:2", age=300)
+    await scene.run("ccc", image="app:3", state="crashing")
+    latest, earlier = (await explain(scene.registry)).suspects
+    assert ("replicaset/orders-bbb" in latest.command, earlier.command) == (True, "")
+
+
+async def test_rollbacks_go_back_one_version_at_a_time(registry, monkeypatch):
+    async with report_pods(registry) as pods:
+        scene = Scene(registry, pods, monkeypatch)
+        await scene.publish("db: old", age=9 * 86400)
+        await scene.run(age=8 * 86400)
+        await scene.publish("db: new", age=3 * 86400 + 400)
+        await scene.publish("db: new\npool: 0", age=300)
+        await scene.run(state="crashing", number=1)
+        described = await scene.describe()
+        assert "Version 2: ran for 3 days\n" in described
+        assert "Version 1: ran for 5 days, pods started with it" in described
+        assert "Version 2 ran for 3 d" in await scene.open()
+        await scene.publish("db: new", age=LATER * 5)
+        assert "config rollback orders.yml 2" in described
+        described = await scene.describe()
+        assert re.search(r"only if the service still fails.*\n.*config rollback orders.yml 1", described)
+        assert "orders.yml/history/1" in await scene.open()
+
+
+async def test_a_rollback_is_offered_if_only_some_instances_fail(registry):
+    scene = Scene(registry, None, None)
+    await put(registry, CONFIG, "pool: 1")
+    async with run_application(registry, "orders"):
+        await put(registry, CONFIG, "pool: 0")
+        await until(lambda: registry.server.usage.describe_usage(UsageQuestion(reached=["orders"])).reached)
+        assert "config rollback" not in await scene.describe()
+        path = "/nacos/v1/ns/instance?namespaceId=prod&serviceName=orders&port=80"
+        for ip in ("127.0.0.8", "127.0.0.9"):
+            await registry.exchange("POST", f"{path}&ip={ip}&metadata=preserved.heart.beat.timeout%3D1000")
+        await until(lambda: registry.catalog.get_service(ORDERS).healthy == 1)
+        assert "config rollback orders.yml 1" in await scene.describe()
+        assert "orders.yml/history/1" in await scene.open()
+
+
+async def test_a_cleared_change_is_never_called_the_cause(scene):
+    await scene.publish("level: debug", age=300)
+    await scene.run(age=200, number=1)
+    await scene.run("bbb", state="crashing")  # Someone has changed a Secret and restarted the pods.
+    diagnosis = " ".join((await scene.run_cli("doctor")).split())
+    assert "main suspect" not in diagnosis
+    for text in (diagnosis, await scene.describe(), await scene.open(), await scene.open("/console")):
+        assert "cannot tell" in text
+        assert "does not see Secrets or ordinary ConfigMaps" in text
+
+
+async def test_a_service_whose_instances_are_offline_is_brought_online(scene):
+    await scene.publish("level: debug")
+    async with run_application(scene.registry, "gateway", calls=["orders"]):
+        await scene.run_cli("offline", "orders", scene.old_pod, "-n", "prod")
+        await until(lambda: scene.registry.server.registry.outages.find_outage(ORDERS))
+        diagnosis = " ".join((await scene.run_cli("doctor")).split())
+        assert ("main suspect" in diagnosis, "rollbook online" in diagnosis) == (False, True)
+        assert "Bring online" in await scene.open("/console")
+        (command,) = re.findall(r"rollbook (online .*)", await scene.describe())
+        await scene.run_cli(*shlex.split(command))
+        await until(lambda: not scene.registry.server.registry.outages.find_outage(ORDERS))
+
+
+async def test_a_release_that_registers_under_a_wrong_name_is_listed_under_both(scene):
+    async with run_application(scene.registry, "gateway", calls=["orders"]):
+        await scene.pods.run_pod("orders", "bbb", image="app:2", services=["order"], age=60)
+        await scene.pods.delete_pod(scene.old_pod)
+        await until(lambda: scene.registry.server.registry.outages.find_outage(ORDERS))
+        suspect = (await explain(scene.registry)).main_suspect
+    assert "replicaset/orders-aaa" in suspect.command
+    for name in ("orders", "order"):
+        assert "app:2" in await scene.run_cli("timeline", name, "-n", "prod", "--kind", "rollout")
+
+
+async def test_a_new_workload_is_listed_under_the_service_that_it_joins(scene):
+    await scene.pods.run_pod("canary", image="app:2", services=["orders"], state="crashing")
+    change = (await explain(scene.registry)).main_suspect.change
+    assert (change.workload, change.action, change.images) == ("deployment/canary", "rolled_out", ("app:2",))
 
 
 @pytest.mark.parametrize(

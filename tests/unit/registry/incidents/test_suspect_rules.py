@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from rollbook_registry.configs.core.records import ConfigRecord
+from rollbook_registry.configs.core.records import Annotation, ConfigRecord
 from rollbook_registry.incidents.core.suspect_rules import FailureTimes, choose_version
 
 NOW = 1_000_000
@@ -15,33 +15,46 @@ RUNNING = FailureTimes(NOW, NOW + 100, cleared_at=NOW - 3 * DAY)
 RESTARTED = RUNNING._replace(cleared_at=NOW - 99)
 UNKNOWN = RUNNING._replace(cleared_at=0)
 
+FLAPPING = RUNNING._replace(failures=[NOW - 200])
+
 CASES = {
-    "a rollback skips every untested version": (RUNNING, {300: "b", 60: "c"}, (3, 1)),
-    "a rollback keeps a cleared version": (RESTARTED, {300: "b", 60: "c"}, (3, 2)),
-    "an untested change is a suspect at any age": (RUNNING, {2 * DAY: "b", DAY: "c"}, (3, 1)),
+    "the previous version need not be cleared": (
+        RUNNING,
+        {300: "b", 60: "c"},
+        (3, 2),
+    ),
+    "an untested change is a suspect at any age": (RUNNING, {2 * DAY: "b", DAY: "c"}, (3, 2)),
     "a recent cleared change is a suspect": (RESTARTED, {300: "b"}, (2, 1)),
     "an old cleared change is not": (RESTARTED, {DAY: "b"}, None),
     "without pods, the previous version is restored": (UNKNOWN, {300: "b", 60: "c"}, (3, 2)),
     "without pods, an old change is not a suspect": (UNKNOWN, {DAY: "b"}, None),
-    "rolled back content is skipped": (RUNNING, {300: "b", 200: "a", 60: "c"}, (4, 3)),
-    "the same mistake is made again": (RUNNING, {300: "b", 200: "a", 60: "b"}, (4, 3)),
-    "a rollback is not reverted": (RUNNING, {400: "b", 300: "c", 60: "b"}, (4, 0)),
-    "a successful rollback is not reverted": (RESTARTED, {300: "b", 200: "a"}, (3, 0)),
+    "a rollback that fails leads to the next version": (RUNNING, {300: "b", 60: "c", -20: "b"}, (4, 1)),
+    "a brief recovery does not lead back": (FLAPPING, {400: "b", 300: "c", 60: "restore b"}, (4, 1)),
+    "every version has been tried": (RUNNING, {300: "b", 60: "c", -20: "b", -40: "a"}, (5, 0)),
+    "a bad version repeats older content": (RUNNING, {400: "b", 300: "c", 60: "b"}, (4, 3)),
+    "a rollback breaks a working service": (RUNNING, {400: "b", 300: "c", 60: "restore b"}, (4, 3)),
+    "the same mistake is made again": (FLAPPING, {300: "b", 150: "restore a", 60: "b"}, (4, 3)),
     "broken content is skipped": (RESTARTED, {300: "broken", 60: "c"}, (3, 1)),
     "the same content is not a change": (RUNNING, {60: "a"}, None),
     "a deletion is restored": (RUNNING, {60: ""}, (2, 1)),
-    "a deletion has been restored": (RUNNING, {60: "", -20: "a"}, (2, "undone")),
-    "a failed fix does not become the suspect": (RUNNING, {60: "b", -20: "c"}, (2, 1)),
+    "a deletion has been restored": (RUNNING, {60: "", -200: "a"}, (2, "undone")),
+    "a failed fix is rolled back first": (RUNNING, {60: "b", -20: "c"}, (3, 2)),
     "a second mistake prolongs the failure": (RUNNING, {60: "b", -20: "a", -40: "c"}, (4, 3)),
     "a change after the last crash is ignored": (RUNNING, {-200: "b"}, None),
 }
+
+
+def make_record(number, age, content):
+    md5 = content.removeprefix("restore ")
+    annotation = Annotation(version=number, restored_version=1) if md5 != content else None
+    return ConfigRecord(version=number, md5=md5, changed_at=NOW - age, annotation=annotation)
 
 
 @pytest.mark.parametrize(("times", "changes", "expected"), CASES.values(), ids=CASES)
 def test_the_suspect_and_its_rollback(times, changes, expected):
     """``changes`` maps the seconds before the failure to the content. Version 1 has the content `a`."""
     versions = [
-        ConfigRecord(version=number, md5=content, changed_at=NOW - age)
+        make_record(number, age, content)
         for number, (age, content) in enumerate(({4 * DAY: "a"} | changes).items(), 1)
     ]
     found = choose_version(versions[::-1], times, (0, math.inf), lambda record: record.md5 == "broken")

@@ -76,17 +76,17 @@ async def _fetch_leads(api: ApiClient, failure: Failure) -> str:
     text = ""
     for pod in failure.pods[:1]:
         text += f"; pod {pod.namespace}/{pod.name} {POD_PROBLEMS.get(pod.problem, pod.problem)}"
+    if found.offline_instances:
+        return f"{text}; to send traffic to its offline instances, run `rollbook online`"
     for root in found.failed_dependencies[:1]:
         return f"{text}; it depends on {root.key}, which began to fail first"
     if found.is_ambiguous:
         text += "; several changes are untested"
-    for suspect in found.suspects[:1]:
+    if suspect := found.main_suspect:
         change = suspect.change
         name = f"a rollout of {change.workload}" if change.workload else f"a change to {change.name}"
-        text += f"; the main suspect is {name}"
-        if suspect.is_undone:
-            text += ", which has been rolled back"
-    return text
+        return f"{text}; the main suspect is {name}, but Rollbook does not see Secrets or ordinary ConfigMaps"
+    return f"{text}; Rollbook cannot tell why, and does not see Secrets or ordinary ConfigMaps"
 
 
 def _describe_failures(

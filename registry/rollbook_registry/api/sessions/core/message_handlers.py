@@ -176,8 +176,9 @@ class RegistrySession:
         lease = catalog.get_lease(self.lease) if self.lease is not None else None
         if lease is not None and lease.has_entries:
             return {ref.service_key for ref in lease.entries}
-        group = catalog.groups.get(self._identity.pod_uid) if self._identity.pod_uid else None
-        return {entry.ref.service_key for entry in group.entries} if group is not None else set()
+        uid = self._identity.pod_uid
+        groups = map(catalog.groups.get, [uid, *catalog.groups.list_pod_endpoints(uid)] if uid else ())
+        return {entry.ref.service_key for group in groups if group is not None for entry in group.entries}
 
     def can_keep_entries(self) -> bool:
         """Return whether the client's roles still allow all the instances that it has registered."""
