@@ -209,7 +209,9 @@ def _describe_options(suspect: Suspect) -> list[str]:
         lines.append("It has already been rolled back.")
         if not suspect.previous_version:
             return [f"  {lines[0]}"]
-        lines.append("Try another version only if the service still fails after it has received the rollback.")
+        lines.append(
+            "Try another version only if the service still fails after it has received the rollback."
+        )
     if suspect.working_images:
         images = ", ".join(suspect.working_images)
         when = f" at {format_time(suspect.worked_at)} UTC" if suspect.worked_at else ""

@@ -145,7 +145,7 @@ class SuspectFinder:
         candidates = [each for each in service.instances.values() if each.healthy or not service.healthy]
         if any(each.enabled for each in candidates):
             return []
-        offline = []
+        offline: list[str] = []
         for each in candidates[:MAX_OFFLINE]:
             override = explain_with_reasons(
                 catalog, instance_ref(key, each), self._registry.now()

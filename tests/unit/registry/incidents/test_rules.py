@@ -17,9 +17,11 @@ from tests.support.registry.workloads import format_age, make_pod, report_pods
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 from tests.support.timeouts import until
 
+from rollbook import Client
 from rollbook.model.configs import make_config_key
 from rollbook_cli.commands import main
 from rollbook_common.api.timeline import Suspects
+from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod_report
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.incidents.core.reports import UsageQuestion
 
@@ -394,6 +396,20 @@ async def test_a_cascade_is_traced_to_its_root_after_the_callers_are_gone(tmp_pa
             overview = await scene.open("/console")
             assert overview.count('class="incident"') == 1
             assert overview.index("app:2") < overview.index("harmless:2")
+
+
+async def test_a_nacos_pod_that_calls_through_its_sidecar_is_linked_to_its_dependency(scene):
+    registry, pods = scene.registry, scene.pods
+    uid = await pods.run_pod("gateway", age=600)
+    pods._client.put(make_pod_report(uid, "10.0.0.2", ReportedState.READY))
+    sidecar = Client(registry.address)
+    sidecar._describe_client(pod=uid)
+    async with run_application(registry, "gateway"), sidecar:
+        await sidecar.subscribe("orders", namespace="prod")
+        await wait_for_call(registry, "gateway")
+    await pods.run_pod("orders", state="crashing", age=600)
+    await pods.run_pod("gateway", state="crashing", age=600)
+    assert [each.key for each in (await explain(registry, "gateway")).failed_dependencies] == [ORDERS]
 
 
 async def test_only_a_dependency_that_stopped_first_is_named(scene):

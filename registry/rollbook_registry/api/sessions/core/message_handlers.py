@@ -18,6 +18,7 @@ import structlog
 from rollbook import patterns, protocol
 from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model import check_entry, check_entry_ref
+from rollbook.model.configs import POD_ID_PREFIX
 from rollbook.model.identifiers import (
     LeaseId,
     ServiceKey,
@@ -176,8 +177,8 @@ class RegistrySession:
         lease = catalog.get_lease(self.lease) if self.lease is not None else None
         if lease is not None and lease.has_entries:
             return {ref.service_key for ref in lease.entries}
-        uid = self._identity.pod_uid
-        groups = map(catalog.groups.get, [uid, *catalog.groups.list_pod_endpoints(uid)] if uid else ())
+        uid = self._identity.pod_uid or self._transport.description.id.removeprefix(POD_ID_PREFIX)
+        groups = [catalog.groups.get(uid), *map(catalog.groups.get, catalog.groups.list_pod_endpoints(uid))]
         return {entry.ref.service_key for group in groups if group is not None for entry in group.entries}
 
     def can_keep_entries(self) -> bool:
