@@ -7,6 +7,9 @@ r-nacos is only the baseline, so its problems do not affect the exit status.
 With --deployment, the server keeps running while the pods of a service that the whole fleet calls are
 replaced. The exit status is then also 1 if the relay setup misses a target relative to r-nacos.
 
+With --publish, a configuration that the whole fleet listens to changes, and then the fleet reconnects. The
+exit status is 1 if a client does not receive the content, or if the direct setup misses a target.
+
 With --replicated, several replicas share the server's core, and go through rolling restarts, replica losses,
 and continuous deployments.
 """
@@ -21,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import uvloop
 
-from benchmarks.fleet import deployment, load
+from benchmarks.fleet import deployment, load, publish
 from benchmarks.fleet.installation import SETUPS
 from benchmarks.fleet.measurements import OUT, measure_deployment, measure_replicas, measure_restart
 from benchmarks.fleet.options import parse_options
@@ -33,7 +36,7 @@ from rollbook_common.program.system_resources import raise_descriptor_limit
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Coroutine
+    from collections.abc import Callable, Coroutine, Mapping
 
 SAVED_OPTIONS: Final = ("downtime", "patience", "watch", "setting", "idle", "duration", "interval")
 
@@ -94,31 +97,76 @@ def _run_replicas(given: argparse.Namespace) -> bool:
     return has_passed
 
 
-def _run_deployments(application: str, pods: int, given: argparse.Namespace) -> bool:
-    """Run interleaved rounds of the setups, and return whether Rollbook passed and met its targets."""
+def _run_rounds(
+    name: str,
+    figures: Mapping[str, str],
+    measure: Callable[[str], Coroutine[Any, Any, dict[str, Any]]],
+    describe: Callable[[str], dict[str, Any]],
+    given: argparse.Namespace,
+) -> tuple[dict[str, dict[str, float]], bool]:
+    """Run interleaved rounds of the setups. Return each setup's medians, and whether Rollbook passed."""
     rounds: dict[str, list[dict[str, Any]]] = {setup: [] for setup in given.setups}
+    medians = {}
     for round_number, setup in itertools.product(range(1, given.repeat + 1), given.setups):
-        title = f"{pods:,} {application} callers of {given.popular_pods} pods, {setup}, round {round_number}"
-        rounds[setup].append(_run(title, measure_deployment(setup, application, pods, given)))
+        run = describe(setup)
+        title = (
+            f"{name.capitalize()}, {run['pods']:,} {run['application']} pods, {setup}, round {round_number}"
+        )
+        rounds[setup].append(_run(title, measure(setup)))
+        medians[setup] = deployment.compute_medians(rounds[setup], figures)
         # Save after each round, so that an interrupted run keeps its results.
         if given.saves_results:
-            run = _describe_run(application, pods, setup, given) | {"popular_pods": given.popular_pods}
-            run |= {"medians": deployment.compute_medians(rounds[setup]), "rounds": rounds[setup]}
-            save_run(OUT / "deployment.json", run)
+            save_run(OUT / f"{name}.json", run | {"medians": medians[setup], "rounds": rounds[setup]})
 
-    medians = {setup: deployment.compute_medians(rounds[setup]) for setup in rounds}
-    print(f"\n{'Medians for each replaced pod':60}", *(f"{setup:>11}" for setup in medians))
-    for name, label in deployment.FIGURES.items():
-        cells = (number(each[name]) if name in each else "-" for each in medians.values())
+    print(f"\n{'Medians':60}", *(f"{setup:>11}" for setup in medians))
+    for figure, label in figures.items():
+        cells = (number(each[figure]) if figure in each else "-" for each in medians.values())
         print(f"{label:60}", *(f"{cell:>11}" for cell in cells))
     has_passed = not any(each["problems"] for setup in rounds.keys() - {"r-nacos"} for each in rounds[setup])
+    return medians, has_passed
+
+
+def _print_verdicts(setup: str, verdicts: list[tuple[str, bool]]) -> bool:
+    """Print a setup's targets, and return whether it met all of them."""
+    print(f"\nTargets for the {setup} setup")
+    for text, is_met in verdicts:
+        print(f"  {'met' if is_met else 'MISSED':6} {text}")
+    return all(is_met for _, is_met in verdicts)
+
+
+def _run_deployments(application: str, pods: int, given: argparse.Namespace) -> bool:
+    """Replace pods in each setup, and return whether Rollbook passed and met its targets."""
+    medians, has_passed = _run_rounds(
+        "deployment",
+        deployment.FIGURES,
+        lambda setup: measure_deployment(setup, application, pods, given),
+        lambda setup: _describe_run(application, pods, setup, given) | {"popular_pods": given.popular_pods},
+        given,
+    )
     for setup in ("production", "relay"):
         if setup in medians and "r-nacos" in medians:
-            print(f"\nTargets for the {setup} setup")
-            for text, is_met in deployment.compare_with_targets(medians[setup], medians["r-nacos"]):
-                print(f"  {'met' if is_met else 'MISSED':6} {text}")
-                # Only the relay setup must meet them, because r-nacos runs without tokens or an operator.
-                has_passed &= is_met or setup != "relay" or given.quick
+            is_met = _print_verdicts(
+                setup, deployment.compare_with_targets(medians[setup], medians["r-nacos"])
+            )
+            # Only the relay setup must meet them, because r-nacos runs without tokens or an operator.
+            has_passed &= is_met or setup != "relay" or given.quick
+    return has_passed
+
+
+def _run_publishes(pods: int, given: argparse.Namespace) -> bool:
+    """Publish in each setup, and return whether Rollbook passed and met its targets."""
+    medians, has_passed = _run_rounds(
+        "publish",
+        publish.FIGURES,
+        lambda setup: publish.measure_publish(setup, pods, given),
+        lambda setup: _describe_run("spring", pods, setup, given),
+        given,
+    )
+    for setup in medians:
+        if setup != "r-nacos":
+            is_met = _print_verdicts(setup, publish.judge(setup, medians))
+            # Only the direct setup must meet them, because its clients are the same as those of r-nacos.
+            has_passed &= is_met or setup != "direct" or given.quick
     return has_passed
 
 
@@ -142,6 +190,8 @@ def main() -> None:
     if given.deployment:
         fleets = itertools.product(given.applications, given.pods)
         verdicts = [_run_deployments(application, pods, given) for application, pods in fleets]
+    elif given.publish:
+        verdicts = [_run_publishes(pods, given) for pods in given.pods]
     else:
         verdicts = [_run_replicas(given) if given.replicated else _run_restarts(given)]
     sys.exit(0 if all(verdicts) else 1)

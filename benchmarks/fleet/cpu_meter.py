@@ -13,6 +13,10 @@ class CpuMeter:
         self._clock = ~pid << 3 | 2
         self._began, self._used = time.monotonic(), time.clock_gettime(self._clock)
 
+    def read_seconds(self, idle_cores: float = 0.0) -> float:
+        """Return the CPU time that the process has used so far, beyond what it would have used while idle."""
+        return time.clock_gettime(self._clock) - self._used - idle_cores * (time.monotonic() - self._began)
+
     def read_cores(self) -> float:
         """Return the average number of cores that the process has used so far."""
-        return (time.clock_gettime(self._clock) - self._used) / (time.monotonic() - self._began)
+        return self.read_seconds() / (time.monotonic() - self._began)

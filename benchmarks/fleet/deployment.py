@@ -14,7 +14,7 @@ from benchmarks.fleet.replacement import PodReplacer
 from benchmarks.harness import machine
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping, Sequence
+    from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 
     from benchmarks.fleet.installation import Installation
     from benchmarks.fleet.load import Generator
@@ -140,23 +140,28 @@ async def deploy(installation: Installation, fleet: Generator, *, idle: float, p
     )
 
 
-def compute_medians(rounds: Sequence[Mapping[str, Any]]) -> dict[str, float]:
+def compute_medians(rounds: Sequence[Mapping[str, Any]], names: Iterable[str] = FIGURES) -> dict[str, float]:
     """Return the median of each figure, omitting any figure that a round could not measure."""
     return {
         name: statistics.median(each["figures"][name] for each in rounds)
-        for name in FIGURES
+        for name in names
         if all(name in each.get("figures", ()) for each in rounds)
     }
 
 
-def compare_with_targets(ours: Mapping[str, float], baseline: Mapping[str, float]) -> list[tuple[str, bool]]:
+def compare_with_targets(
+    ours: Mapping[str, float],
+    baseline: Mapping[str, float],
+    targets: Mapping[str, float] = TARGETS,
+    labels: Mapping[str, str] = FIGURES,
+) -> list[tuple[str, bool]]:
     """Describe each target, and return whether the medians meet it. An absent figure misses its target."""
     verdicts = []
-    for name, target in TARGETS.items():
+    for name, target in targets.items():
         if name in ours and baseline.get(name, 0) > 0:
             ratio = ours[name] / baseline[name]
-            text = f"{FIGURES[name]}: {ratio:.2f} times r-nacos, with a target of {target}"
+            text = f"{labels[name]}: {ratio:.2f} times r-nacos, with a target of {target}"
             verdicts.append((text, ratio <= target))
         else:
-            verdicts.append((f"{FIGURES[name]}: not measured", False))
+            verdicts.append((f"{labels[name]}: not measured", False))
     return verdicts

@@ -32,6 +32,7 @@ SETUPS: Final = {
     "production": "Relay, TLS, tokens, sessions, and operator",
     "relay": "Relay and TLS only",
     "direct": "Direct, in plaintext",
+    "no-gzip": "Direct, without gzip",
     "r-nacos": "r-nacos, direct, in plaintext",
 }
 """The names of the setups, and their labels in the results."""
@@ -64,10 +65,12 @@ class Installation:
     def __init__(
         self, setup: str, directory: Path, settings: Mapping[str, str], r_nacos: Path | None = None
     ) -> None:
+        self.setup = setup
+        self.program = "rollbook_registry.app.cli"
         self.authority = Authority(directory)
         self.operator: Client | None = None
         self._is_production = setup == "production"
-        self._tls = self.authority.trusted() if setup in {"production", "relay"} else None
+        self.tls = self.authority.trusted() if setup in {"production", "relay"} else None
         self._key = Key("fleet")
         self.api_server = ApiServer(self._key)
         self._settings = dict(settings)
@@ -89,13 +92,13 @@ class Installation:
     def create_registry(
         self, settings: dict[str, str], session_port: int, name: str = "registry"
     ) -> Registry:
-        command: Sequence[str] = ()
-        if self._tls is not None:
+        program = self.program
+        if self.tls is not None:
             settings |= make_tls_settings(self.authority, *{*LOOPBACK, self.operator_host})
         if self._is_production:
             settings |= PRODUCTION_SETTINGS | {URL_VARIABLE: self.api_server.url}
             program = "benchmarks.fleet.registry_program"
-            command = (sys.executable, "-m", "benchmarks.harness.lean_program", program)
+        command = (sys.executable, "-m", "benchmarks.harness.lean_program", program)
         return Registry(settings | self._settings, command=command, session_port=session_port, name=name)
 
     def issue_token(self, uid: str, account: str = f"{load.NAMESPACE}/default") -> str:
@@ -151,7 +154,7 @@ class Installation:
         )
         try:
             async with asyncio.timeout(PROBE_TIMEOUT):
-                reader, writer = await asyncio.open_connection("127.0.0.1", server.port, ssl=self._tls)
+                reader, writer = await asyncio.open_connection("127.0.0.1", server.port, ssl=self.tls)
                 with contextlib.closing(writer):
                     writer.write(request.encode())
                     status = await reader.readline()
@@ -170,10 +173,12 @@ class Installation:
             popular_pods: The number of additional pods that provide a service which all other pods call.
         """
         pods = load.make_pods(popular_pods + size)
-        if self._tls is None:
+        if self.tls is None:
             flags += (f"-address=127.0.0.1:{self._grpc_port}",)
         else:
             flags += (f"-address={format_endpoints(self.session_ports)}", "-relay")
+        if self.setup == "no-gzip":
+            flags += ("-gzip=false",)
         async with contextlib.AsyncExitStack() as stack:
             if self._is_production:
                 # Signing thousands of tokens takes seconds, and the fake API server has to keep responding.
@@ -210,7 +215,7 @@ class Installation:
         reports = [self.make_report(pod, pod_report_format.ReportedState.READY) for pod in pods]
         token = self.issue_token("operator", OPERATOR_ACCOUNT)
         addresses = [f"rollbooks://{self.operator_host}:{port}" for port in self.session_ports]
-        client = Client(*addresses, token=lambda: token, ssl=self._tls, kind="operator", epoch=1)
+        client = Client(*addresses, token=lambda: token, ssl=self.tls, kind="operator", epoch=1)
 
         def shorten_heartbeat_interval(event: events.Event) -> None:
             if isinstance(event, events.Confirmed):
@@ -246,16 +251,18 @@ def _make_session_flags() -> tuple[str, ...]:
 
 @contextlib.asynccontextmanager
 async def open_installation(
-    setup: str, settings: Mapping[str, str] | None = None, r_nacos: Path | None = None
+    setup: str, settings: Mapping[str, str] | None = None, r_nacos: Path | None = None, program: str = ""
 ) -> AsyncIterator[Installation]:
     """Start the server of a setup, and wait until it is ready.
 
     Args:
         settings: Environment variables that override the registry's settings.
         r_nacos: The path of the r-nacos binary, which only its own setup needs.
+        program: A module that runs the registry in place of its own entry point, except in production.
     """
     with tempfile.TemporaryDirectory(prefix="rollbook-bench-") as directory:
         installation = Installation(setup, Path(directory), settings or {}, r_nacos)
+        installation.program = program or installation.program
         async with installation.api_server.server:
             server = installation.server = installation.create_server()
             try:

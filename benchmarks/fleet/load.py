@@ -19,6 +19,9 @@ Each application has ten pods and calls ten other applications. There are two pr
 
 The configurations that the pods listen to do not exist. A fleet can also contain a popular service, to which
 every other pod subscribes. Each of its pods has one naming connection, and only registers an instance.
+
+The publish benchmark uses a third profile, ``reader``, whose pods have only a configuration connection. After
+a notification, a reader listens, reads the configuration that has changed, and listens again.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ from benchmarks.harness import machine
 from benchmarks.harness.process import ROOT
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Mapping, Sequence
 
 PROGRAM: Final = ROOT / "build" / "fleet-generator"
 PROFILES: Final = ("spring", "dubbo")
@@ -44,6 +47,7 @@ NAMESPACE: Final = "shop"
 PODS_PER_APPLICATION: Final = 10
 POLL_INTERVAL: Final = 0.25
 START_POLL_INTERVAL: Final = 0.01
+CONFIG_POLL_INTERVAL: Final = 0.05
 MAX_REPORT_BYTES: Final = 1 << 24
 
 
@@ -125,6 +129,15 @@ class Generator:
             if not report["outdated_lists"] or asyncio.get_running_loop().time() > deadline:
                 return int(report["outdated_lists"])
             await asyncio.sleep(POLL_INTERVAL)
+
+    async def wait_for_configs(self, hashes: Mapping[str, str], seconds: float) -> int:
+        """Wait until every reader has the content with these MD5 hashes. Return how many still differ."""
+        deadline = asyncio.get_running_loop().time() + seconds
+        while True:
+            report = await self._request_report(f"configs {json.dumps(hashes)}")
+            if not report["outdated_readers"] or asyncio.get_running_loop().time() > deadline:
+                return int(report["outdated_readers"])
+            await asyncio.sleep(CONFIG_POLL_INTERVAL)
 
     async def wait_until_ready(self, seconds: float) -> bool:
         """Return whether all connections were open and had completed their requests within the time limit."""

@@ -12,6 +12,7 @@ from benchmarks.fleet.stateful_set import DEFAULT_REPLICAS
 from benchmarks.harness import network
 
 DEPLOYMENT_DEFAULTS: Final = {"pods": [1000], "repeat": 3, "setups": ["production", "relay", "r-nacos"]}
+PUBLISH_DEFAULTS: Final = {"repeat": 3, "setups": ["direct", "no-gzip", "relay", "r-nacos"], "patience": 60.0}
 QUICK: Final = {
     "pods": [100], "popular_pods": 20, "settle": 1.0, "idle": 2.0, "downtime": 1.0, "watch": 2.0,
     "duration": 5.0, "repeat": 1,
@@ -31,10 +32,12 @@ def parse_options(description: str | None) -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--pods", type=int, nargs="+", default=[2000], help="the fleet sizes, in multiples of 10")
-    add("--setups", nargs="+", choices=SETUPS, default=list(SETUPS), help="how the pods connect")
+    usual_setups = [setup for setup in SETUPS if setup != "no-gzip"]
+    add("--setups", nargs="+", choices=SETUPS, default=usual_setups, help="how the pods connect")
     add("--applications", nargs="+", choices=load.PROFILES, default=["spring"], help="what the pods run")
     add_mode = parser.add_mutually_exclusive_group().add_argument
     add_mode("--deployment", action="store_true", help="replace pods of a service that all pods call")
+    add_mode("--publish", action="store_true", help="publish a configuration that all pods listen to")
     add_mode("--replicated", action="store_true", help="run replicas in the production setup; requires root")
     add("--popular-pods", type=int, default=200, help="the size of the popular service in a deployment")
     add("--replicas", type=int, nargs="+", default=[DEFAULT_REPLICAS], help="the numbers of replicas")
@@ -83,6 +86,8 @@ def parse_options(description: str | None) -> argparse.Namespace:
     add(network.PRIVATE_FLAG, action="store_true", help=argparse.SUPPRESS)
     if parser.parse_args().deployment:
         parser.set_defaults(**DEPLOYMENT_DEFAULTS)
+    if parser.parse_args().publish:
+        parser.set_defaults(**PUBLISH_DEFAULTS)
     if parser.parse_args().quick:
         parser.set_defaults(**QUICK)
     given = parser.parse_args()
@@ -94,6 +99,8 @@ def parse_options(description: str | None) -> argparse.Namespace:
         parser.error("--replicas must be between 3 and 9")
     if given.modeled_pods and not given.replicated:
         parser.error("--modeled-pods requires --replicated")
+    if given.publish and ("production" in given.setups or given.profile or given.applications != ["spring"]):
+        parser.error("--publish does not support --profile, --applications, or the production setup")
     if given.replicated:
         given.setups = ["production"]
     given.saves_results = not given.quick and not given.profile

@@ -155,6 +155,11 @@ def resident_mib(pid: int, *, peak: bool = False) -> float:
     return int(shown.stdout) / 1024
 
 
+def reset_peak_memory(pid: int) -> None:
+    """Reset the peak of a process to its current resident memory. See proc_pid_clear_refs(5)."""
+    (_PROC / str(pid) / "clear_refs").write_text("5")
+
+
 def private_mib(pid: int) -> float | None:
     """Return the unshared resident memory of a process in MiB, or ``None`` if it is unavailable."""
     try:

@@ -35,6 +35,8 @@ type client struct {
 	requests []request
 	views    map[string]*view // It contains the view of each service that the client subscribes to.
 	current  atomic.Pointer[connection]
+
+	listeners *listeners // It is nil unless the client reads the configurations that it listens to.
 }
 
 type connection struct {
@@ -61,6 +63,9 @@ func (c *client) run(onReady func()) {
 			// After a reconnection, a naming client waits for the next run of its periodic redo task.
 			if previous != nil && c.module == "naming" && !conn.survives(rand.N(redoInterval)) {
 				return false
+			}
+			if c.listeners != nil {
+				c.refresh(c.listeners.dataIDs...)
 			}
 			return conn.redo(c.requests)
 		}
@@ -239,7 +244,13 @@ func (c *connection) handlePush(push *payload) {
 	case "ConnectResetRequest":
 		c.isMoving.Store(true)
 		defer c.lose()
-	case "ClientDetectionRequest", "ConfigChangeNotifyRequest":
+	case "ConfigChangeNotifyRequest":
+		count("config_notifications", 1)
+		if c.client.listeners != nil {
+			dataID, _ := cutString(push.body, "dataId")
+			defer func() { go c.client.refresh(string(dataID)) }() // The acknowledgment goes first.
+		}
+	case "ClientDetectionRequest":
 	default:
 		return
 	}

@@ -9,6 +9,7 @@ import (
 	"io"
 	"log"
 	"net"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -114,7 +115,9 @@ func (c *channel) open(path string, message []byte, deadline time.Time, onMessag
 	headers := []string{
 		":authority", "127.0.0.1:9848", ":path", path, ":method", "POST", ":scheme", "http",
 		"content-type", "application/grpc", "te", "trailers", "user-agent", "grpc-java-netty/1.64.2",
-		"grpc-accept-encoding", "gzip",
+	}
+	if *offersGzip {
+		headers = append(headers, "grpc-accept-encoding", "gzip")
 	}
 	c.write(func() {
 		s.id = c.nextID
@@ -258,6 +261,10 @@ func (s *stream) receive(data []byte) error {
 	for {
 		message, rest, ok := cutMessage(s.input)
 		if !ok {
+			if len(s.input) >= messagePrefix {
+				// Allocate the whole message now, because growing in steps would copy a long message several times.
+				s.input = slices.Grow(s.input, messagePrefix+int(binary.BigEndian.Uint32(s.input[1:]))-len(s.input))
+			}
 			return nil
 		}
 		decoded, err := readPayload(message, s.encoding)

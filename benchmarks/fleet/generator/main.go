@@ -8,6 +8,7 @@
 //	status           Only report the counters.
 //	route ADDRESSES  Send new connections to these addresses from now on, in place of those of -address.
 //	verify           Look up every service, and count those whose instances are not exactly the running pods.
+//	configs HASHES   Also report how many readers are busy or differ from these hashes, in the format of -configs.
 //	prepare REQUEST  Instead of starting the pods, open one connection for each, and wait until REQUEST succeeds.
 //	repeat DURATION  Repeat the prepared request on all of those connections.
 //
@@ -40,10 +41,12 @@ var (
 	address  = flag.String("address", "", "comma-separated gRPC ports, or session ports if -relay is set")
 	relay    = flag.Bool("relay", false, "connect through the relay, over TLS")
 	podsFile = flag.String("pods", "", "a JSON file with the UID, address, and token of each pod")
-	profile  = flag.String("profile", "spring", "the kind of application: spring or dubbo")
+	profile  = flag.String("profile", "spring", "the kind of application: spring, dubbo, or reader")
 	rate     = flag.Int("rate", 200, "the maximum number of pods to start per second")
 	sessions = flag.Bool("sessions", false, "also open the session of each pod's sidecar")
 
+	configs     = flag.String("configs", "{}", "a JSON object with the MD5 hash of each configuration that a reader has")
+	offersGzip  = flag.Bool("gzip", true, "accept compressed messages")
 	popularPods = flag.Int("popular-pods", 0, "how many of the pods provide a service that all other pods call")
 
 	pods []*pod
@@ -126,6 +129,8 @@ func main() {
 			route(argument)
 		case "verify":
 			verifyServices()
+		case "configs":
+			report["outdated_readers"] = countOutdatedReaders(parseHashes(argument))
 		case "prepare":
 			repeat = prepareRequests(argument)
 		case "repeat":

@@ -12,11 +12,12 @@ const minCachedBytes, maxCacheBytes = 1 << 10, 32 << 20
 
 // A payload is a decoded message from the server. It is immutable, because several connections may share it.
 type payload struct {
-	kind      string
-	body      []byte
-	isSuccess func() bool
-	requestID func() string
-	list      func() *list
+	kind        string
+	body        []byte
+	isSuccess   func() bool
+	requestID   func() string
+	list        func() *list
+	contentHash func() string
 }
 
 // A server sends the same bytes to every caller of a service, and all simulated pods share one core. This cache
@@ -75,6 +76,7 @@ func newPayload(content []byte) *payload {
 			id, _ := cutString(body, "requestId")
 			return string(id)
 		}),
-		list: sync.OnceValue(func() *list { return parseList(body) }),
+		list:        sync.OnceValue(func() *list { return parseList(body) }),
+		contentHash: sync.OnceValue(func() string { return hashContent(body) }),
 	}
 }

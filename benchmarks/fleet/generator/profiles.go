@@ -15,7 +15,9 @@ const (
 	popularApplication    = 999999
 )
 
-var profiles = map[string]func(*pod) []*client{"spring": makeSpringClients, "dubbo": makeDubboClients}
+var profiles = map[string]func(*pod) []*client{
+	"spring": makeSpringClients, "dubbo": makeDubboClients, "reader": makeReaderClients,
+}
 
 func makeClients(p *pod) []*client {
 	popular := applicationService(popularApplication)
@@ -68,9 +70,14 @@ func (s service) change(verb string, p *pod, metadata string) request {
 }
 
 func listen(group string, dataIDs ...string) request {
+	return listenWithHashes(group, dataIDs, nil)
+}
+
+func listenWithHashes(group string, dataIDs []string, hashes map[string]string) request {
 	var contexts []string
 	for _, id := range dataIDs {
-		contexts = append(contexts, fmt.Sprintf(`{"dataId":"%s","group":"%s","tenant":"%s","md5":""}`, id, group, namespace))
+		contexts = append(contexts,
+			fmt.Sprintf(`{"dataId":"%s","group":"%s","tenant":"%s","md5":"%s"}`, id, group, namespace, hashes[id]))
 	}
 	body := `{"module":"config","listen":true,"configListenContexts":[` + strings.Join(contexts, ",") + `]}`
 	return request{kind: "ConfigBatchListenRequest", body: body}
