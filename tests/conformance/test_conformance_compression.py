@@ -1,14 +1,18 @@
-"""Official clients and frameworks receive long instance lists, compressed if they accept gzip."""
+"""Official clients and frameworks receive long lists and configurations, compressed if they accept gzip."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 
 import pytest
+from tests.support.nacos.grpc_client import connected
 
 from rollbook import Client, Entry
-from sdks import GRPC
+from rollbook.model.limits import MAX_CONFIG_BYTES
+from sdks import GRPC, KINDS
 from sdks.frameworks import APPLICATION_LEVEL, INTERFACE_LEVEL, Applications, wait_for_providers
+from sdks.registry_process import GRPC_PORT_OFFSET
 
 PADDING = "x" * 10_000
 
@@ -31,6 +35,38 @@ async def test_client_receives_a_long_list_and_its_changes(
     # The client has received at least two lists, in which an instance takes over 300 bytes without gzip.
     bytes_per_instance = proxy.forwarded_bytes / size
     assert bytes_per_instance > 600 if kind == "go" else bytes_per_instance < 150
+
+
+def make_largest_content(version):
+    lines = (f'key-{number}: "杭州 😀 {version}"\r\n' for number in itertools.count())
+    text = "".join(itertools.islice(lines, 30_000))
+    return text + "#" * (MAX_CONFIG_BYTES - len(text.encode()))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_client_receives_the_largest_configuration_and_its_change(
+    registry, own_clients, start_proxy, service, kind
+):
+    proxy = await start_proxy(registry)
+    reader = await own_clients.start_client(kind, server=proxy.server, request_timeout_ms=30_000)
+    # Only a configuration that has several listeners is compressed.
+    async with connected(registry.http_port + GRPC_PORT_OFFSET) as other:
+        keep_alive = asyncio.create_task(other.keep_alive())
+        key = {"dataId": service, "group": "DEFAULT_GROUP"}
+        await other.ask("ConfigBatchListenRequest", listen=True, configListenContexts=[key])
+        await other.ask("ConfigPublishRequest", content="small", **key)
+        await reader.listen_config(service)
+        await reader.sees_text(service, "small")
+        for version in range(2):
+            text = make_largest_content(version)
+            assert len(text.encode()) == MAX_CONFIG_BYTES
+            await other.ask("ConfigPublishRequest", content=text, **key)
+            await reader.sees_text(service, text)
+            if version == 0:
+                is_compressed = proxy.forwarded_bytes < MAX_CONFIG_BYTES
+                assert is_compressed == (kind in {"python", "java", "java3"})
+        assert await reader.get_config(service) == text
+        keep_alive.cancel()
 
 
 @pytest.mark.thorough

@@ -262,6 +262,12 @@ def override_remote_address(server: web.Server, find_address: Callable[[web.Base
 # --- bypassing aiohttp after a request has been parsed ---------------------------------------------------
 
 
+class SharedBodyResponse(web.Response):
+    """A response whose body is not copied. aiohttp normally joins the body with the headers."""
+
+    _send_headers_immediately = True
+
+
 class AlreadySentResponse(web.StreamResponse):
     """A placeholder for a response that was already written. It only controls connection keep-alive."""
 

@@ -24,6 +24,7 @@ from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.configs.core.key_index import KeyIndexCache
 from rollbook_registry.configs.core.listener_reports import describe_listeners, list_client_configs
 from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, find_unreadable_configs
+from rollbook_registry.configs.core.shared_encodings import SharedEncodings
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.counts_per_namespace import ReadableCounts
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
@@ -50,6 +51,10 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.core.record_kind import RecordChange
     from rollbook_registry.storage.record_service import RecordService
 
+
+LARGE_CONTENT_BYTES: Final = 64 * 1024
+LARGE_READS_PER_ITERATION: Final = 8
+"""Readers of large content take turns, because serving thousands at once would block the event loop."""
 
 WIDE_BYTES_PER_TRIM: Final = 4 * 1024 * 1024
 """Bytes of non-ASCII content after which free heap pages are returned to the operating system.
@@ -138,6 +143,8 @@ class ConfigCenter:
         self.find_client_services: Callable[[list[ConfigListener]], list[list[ServiceKey]]] = (
             lambda listeners: [[] for _ in listeners]
         )
+        self.encodings = SharedEncodings()
+        self._large_reads = asyncio.Semaphore(LARGE_READS_PER_ITERATION)
         self.key_indexes = KeyIndexCache()
         self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = [self.key_indexes.discard]
         self._readable_counts = ReadableCounts(self.catalog, self.access)
@@ -237,9 +244,16 @@ class ConfigCenter:
                 available but this replica cannot catch up with it in time.
         """
         is_current = not self.needs_confirmation or await self.confirm_current()
-        if identity is not None:
-            self.access.check_access(identity, key, READ)
-        config = self.catalog.find_config(key, client)
+        config = self._find_readable(key, client, identity)
+        if (
+            config is not None
+            and len(config.content) > LARGE_CONTENT_BYTES
+            and config.record.md5 != known_md5
+        ):
+            # A turn ends before the response is sent, so a stalled client cannot delay the others.
+            async with self._large_reads:
+                await asyncio.sleep(0)
+            config = self._find_readable(key, client, identity)  # The version or a role may have changed.
         if not is_current and self._record_service.is_behind:
             raise Problem(
                 "store_unavailable",
@@ -253,6 +267,13 @@ class ConfigCenter:
             name, md5 = identity.name if identity else "", config.record.md5 if config else ""
             self.subscriptions.disconnects.note_read(key, client, name, md5)
         return config
+
+    def _find_readable(
+        self, key: ConfigKey, client: ConfigClient, identity: ClientIdentity | None
+    ) -> StoredConfig | None:
+        if identity is not None:
+            self.access.check_access(identity, key, READ)
+        return self.catalog.find_config(key, client)
 
     @property
     def needs_confirmation(self) -> bool:

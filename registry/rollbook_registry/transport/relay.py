@@ -11,7 +11,7 @@ from rollbook_common.net.nacos_relay import APPLICATION_CLOSED, MAX_CHUNK_BYTES
 from rollbook_registry.transport.websocket import BINARY_OPCODE, encode_websocket_frame
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from rollbook_registry.transport.websocket import ServerWebSocket
 
@@ -52,9 +52,17 @@ class RelayTransport(asyncio.Transport):
     # --- the transport -----------------------------------------------------------------------------------
 
     def write(self, data: Any) -> None:
-        for start in range(0, len(data), MAX_CHUNK_BYTES):
-            chunk = data[start : start + MAX_CHUNK_BYTES]
-            self._socket.write_frame(encode_websocket_frame(BINARY_OPCODE, chunk))
+        if len(data) > MAX_CHUNK_BYTES:
+            self.writelines([memoryview(data)])
+        elif data:
+            self._socket.write_frame(encode_websocket_frame(BINARY_OPCODE, data))
+
+    def writelines(self, list_of_data: Iterable[Any]) -> None:
+        self._socket.write_messages(
+            data[start : start + MAX_CHUNK_BYTES]
+            for data in list_of_data
+            for start in range(0, len(data), MAX_CHUNK_BYTES)
+        )
 
     def can_write_eof(self) -> bool:
         return False

@@ -4,7 +4,8 @@ The TLS transports of asyncio and uvloop reserve 256 KiB per connection, allocat
 read, and let OpenSSL's buffers keep the size of the largest message. Most of a registry's connections are
 long-lived and nearly idle, so this would dominate its memory and the CPU time of a heartbeat.
 
-This layer keeps no data of its own. Buffering and flow control are left to the TCP transport.
+Buffering and flow control are left to the TCP transport, except that large data is encrypted only as fast as
+the client reads it. Many connections can share the plaintext, but each would need its own encrypted copy.
 """
 
 from __future__ import annotations
@@ -12,12 +13,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
+from collections import deque
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from rollbook_registry.transport.sockets import attach_protocol
 
 if TYPE_CHECKING:
     import socket
+    from collections.abc import Iterable
 
 _SLICE_BYTES: Final = 4096
 """Data passes through OpenSSL's memory buffers in slices of this size, because those buffers never shrink."""
@@ -50,9 +53,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """
 
     __slots__ = (
+        "_backlog",
         "_handshake",
         "_incoming",
         "_is_closing",
+        "_is_full",
+        "_is_paused",
         "_outgoing",
         "_protocol",
         "_session",
@@ -74,7 +80,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._handshake: asyncio.Future[OSError | None] | None = handshake
         self._shutdown_timeout = shutdown_timeout
         self._shutdown_timer: asyncio.TimerHandle | None = None
-        self._is_closing = False
+        self._is_closing = self._is_full = self._is_paused = False
+        self._backlog: deque[bytes | memoryview] | None = None
 
     # --- the protocol of the TCP transport ---------------------------------------------------------------
 
@@ -142,11 +149,16 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._protocol.eof_received()
 
     def pause_writing(self) -> None:
-        if self._handshake is None:
+        was_paused, self._is_paused = self._is_paused, True
+        self._is_full = True
+        if self._handshake is None and not was_paused:
             self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        if self._handshake is None:
+        self._is_full = False
+        self._send_backlog()
+        self._is_paused = self._is_full  # The protocol stays paused until the backlog has been sent.
+        if self._handshake is None and not self._is_paused:
             self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -163,17 +175,47 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     # --- the transport of the protocol -------------------------------------------------------------------
 
     def write(self, data: Any) -> None:
+        if self._backlog or len(data) > _MAX_RECORD_BYTES:
+            self.writelines([data])
+        elif not self.is_closing():
+            self._tcp.write(self._encrypt(data))
+
+    def writelines(self, list_of_data: Iterable[Any]) -> None:
         if self.is_closing():
             return
+        if self._backlog is None:
+            self._backlog = deque()
+            self._tcp.set_write_buffer_limits(0)  # Pause as soon as the socket is full.
+        # The caller can modify a bytearray after this call, so it must be copied.
+        self._backlog.extend(bytes(data) if isinstance(data, bytearray) else data for data in list_of_data)
+        self._send_backlog()
+
+    def _send_backlog(self) -> None:
+        while self._backlog and not self._is_full and not self.is_closing():
+            piece = bytearray()
+            while self._backlog and len(piece) < _MAX_RECORD_BYTES:
+                data = memoryview(self._backlog.popleft())
+                piece += data[:_MAX_RECORD_BYTES]
+                if len(data) > _MAX_RECORD_BYTES:
+                    self._backlog.appendleft(data[_MAX_RECORD_BYTES:])
+            self._tcp.write(self._encrypt(piece))
+        if self._backlog is not None and not self._backlog and not self.is_closing():
+            self._backlog = None
+            self._tcp.set_write_buffer_limits()
+
+    def _encrypt(self, data: bytes | bytearray) -> bytes:
         records = []
         for start in range(0, len(data), _SLICE_BYTES):
             self._session.write(data[start : start + _SLICE_BYTES])
             records.append(self._outgoing.read())
-        self._tcp.write(b"".join(records))
+        return b"".join(records)
 
     def close(self) -> None:
         if self.is_closing():
             return
+        if self._backlog:
+            self._tcp.write(self._encrypt(b"".join(self._backlog)))
+            self._backlog = None
         self._is_closing = True
         # This prepares a close_notify alert, and then fails unless the client's own alert has arrived.
         with contextlib.suppress(ssl.SSLError):
@@ -202,7 +244,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._tcp.resume_reading()
 
     def get_write_buffer_size(self) -> int:
-        return self._tcp.get_write_buffer_size()
+        return self._tcp.get_write_buffer_size() + sum(map(len, self._backlog or ()))
 
     def get_protocol(self) -> asyncio.Protocol:
         return self._protocol

@@ -52,14 +52,15 @@ _SHORT, _LONG = 126, 1 << 16
 
 
 def encode_websocket_frame(opcode: int, payload: bytes) -> bytes:
-    size = len(payload)
+    return _encode_head(opcode, len(payload)) + payload
+
+
+def _encode_head(opcode: int, size: int) -> bytes:
     if size < _SHORT:
-        head = bytes((_FINAL_BIT | opcode, size))
-    elif size < _LONG:
-        head = bytes((_FINAL_BIT | opcode, 126)) + size.to_bytes(2)
-    else:
-        head = bytes((_FINAL_BIT | opcode, 127)) + size.to_bytes(8)
-    return head + payload
+        return bytes((_FINAL_BIT | opcode, size))
+    if size < _LONG:
+        return bytes((_FINAL_BIT | opcode, 126)) + size.to_bytes(2)
+    return bytes((_FINAL_BIT | opcode, 127)) + size.to_bytes(8)
 
 
 class WebSocketListener(Protocol):
@@ -146,6 +147,12 @@ class ServerWebSocket(asyncio.Protocol):
     def write_frame(self, data: bytes) -> None:
         if self.open and not self._transport.is_closing():
             self._transport.write(data)
+
+    def write_messages(self, messages: Iterable[bytes | memoryview]) -> None:
+        """Send binary messages without copying them."""
+        if self.open and not self._transport.is_closing():
+            frames = ((_encode_head(BINARY_OPCODE, len(message)), message) for message in messages)
+            self._transport.writelines([part for frame in frames for part in frame])
 
     def close(self, code: int, reason: str = "") -> None:
         """Send a close frame, and close the connection once the client responds.

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Type
 from aiohttp import web
 
 from rollbook.errors import bad_value, unknown_query_parameter
+from rollbook_common.net.aiohttp_internals import SharedBodyResponse
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -27,6 +28,8 @@ T = TypeVar("T")
 
 JSON: Final = "application/json"
 TEXT: Final = "text/plain"
+
+_MAX_COPIED_BODY: Final = 16 * 1024
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -85,7 +88,8 @@ class HttpReply(NamedTuple):
             headers["ETag"] = self.etag
         if self.body:
             headers["Content-Type"] = self.content_type
-        return web.Response(status=self.status, body=self.body or None, headers=headers)
+        make_response = SharedBodyResponse if len(self.body) > _MAX_COPIED_BODY else web.Response
+        return make_response(status=self.status, body=self.body or None, headers=headers)
 
 
 FastPathReply = HttpReply | Awaitable[HttpReply] | None

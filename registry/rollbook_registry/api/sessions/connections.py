@@ -33,7 +33,7 @@ from rollbook_registry.api.sessions.core.client_description import (
     count_sidecars,
     read_description,
 )
-from rollbook_registry.api.sessions.core.config_subscriptions import ConfigFrames, ConfigServices
+from rollbook_registry.api.sessions.core.config_subscriptions import ConfigServices
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.auth.core import permissions
@@ -133,7 +133,7 @@ class SessionServer:
         self._config_services: ConfigServices | None = None
         if configs is not None and pod_health is not None:
             self._config_requests = ConfigRequestQueue(configs)
-            self._config_services = ConfigServices(configs, self._config_requests, ConfigFrames(), pod_health)
+            self._config_services = ConfigServices(configs, self._config_requests, pod_health)
         self._connections: dict[SessionConnection, CredentialWatch | None] = {}
         self.arrivals = 0
         self._stop_reason = ""

@@ -6,7 +6,7 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
-from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP, ITEMS_PER_STEP
 from rollbook_registry.configs.core.disconnects import Disconnects
 from rollbook_registry.configs.core.listener import ListenerState
 from rollbook_registry.configs.core.returning_long_polls import AnsweredPolls
@@ -155,11 +155,11 @@ class ConfigSubscriptions:
     def _notify_some(self) -> None:
         left = ITEMS_PER_STEP
         try:
-            while self._pending and left:
+            while self._pending and left > 0:
                 key, listeners = next(iter(self._pending.items()))
-                while listeners and left:
-                    left -= 1
-                    self._notify_listener(listeners.popleft(), key)
+                while listeners and left > 0:
+                    # Large content makes a step shorter, because a session receives it right away.
+                    left -= 1 + self._notify_listener(listeners.popleft(), key) // BYTES_PER_STEP
                 if not listeners:
                     self._end_round(key)
         finally:
@@ -181,22 +181,23 @@ class ConfigSubscriptions:
             self._pending[key] = deque(listeners)
             self._rollouts.begin_notifications(key)
 
-    def _notify_listener(self, listener: ConfigListener, key: ConfigKey) -> None:
+    def _notify_listener(self, listener: ConfigListener, key: ConfigKey) -> int:
+        """Notify a listener if necessary, and return the size of the content that is new to it."""
         state = listener.configs.get(key)
         if state is None:
-            return
+            return 0
         if not self._can_read(listener.identity, key):
             listener.notify_forbidden(key)
-            return
+            return 0
         if self._may_be_stale():
             # While the catalog catches up, it passes through versions that the client may have left behind.
             self._has_held_back = True
-            return
+            return 0
         try:
             # Look up the version at send time, so that rapid changes are coalesced into one notification.
             config = self._catalog.find_config(key, listener.client)
         except Problem:
-            return  # the content is still in transit, and its arrival starts another round
+            return 0  # the content is still in transit, and its arrival starts another round
         md5 = config.record.md5 if config is not None else ""
         if md5 != state.notified:
             if listener.is_application:
@@ -204,13 +205,18 @@ class ConfigSubscriptions:
             self.push_counts[listener.protocol] += 1
             listener.notify_config(key, config)
             self.set_notified(listener, key, md5)
-        elif config is not None and key in self._published:
+            return len(config.content) if config is not None else 0
+        if config is not None and key in self._published:
             listener.notify_details(key, config)
+        return 0
 
     def find_clients(self, key: ConfigKey) -> list[tuple[ConfigListener, ListenerState]]:
         """Return a configuration's listeners and their states, including clients between long polls."""
         listening = [(listener, listener.configs[key]) for listener in self.listeners_of(key)]
         return listening + self._answered_polls.find_clients(key)
+
+    def has_several_listeners(self, key: ConfigKey) -> bool:
+        return len(self._listeners.get(key, ())) > 1
 
     def listeners_of(self, key: ConfigKey) -> list[ConfigListener]:
         return [listener for listener in self._listeners.get(key, ()) if listener.is_application]

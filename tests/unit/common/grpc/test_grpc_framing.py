@@ -112,6 +112,15 @@ def test_a_compressed_message_is_decompressed_unless_the_call_accepts_gzip(offer
     assert headers.get("grpc-encoding") == ("gzip" if is_compressed else None)
 
 
+def test_a_large_response_is_not_copied():
+    pair, message = Pair(), bytes(1_000_000)
+    call, _ = pair.call(prefixed(b"question"))
+    call.send_response(message)
+    assert pair.server.count_unsent_responses() > len(message)
+    parts = [*pair.server.take_output_parts(), *call.unsent]
+    assert sum(len(part) for part in parts if memoryview(part).obj is not message) < 1000
+
+
 def test_unary_call():
     pair = Pair()
     call, events = pair.call(prefixed(b"question"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+from unittest.mock import Mock
 
 import pytest
 from tests.support.nacos.grpc_client import RawGrpcClient
@@ -13,7 +14,7 @@ from tests.support.timeouts import until
 
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_common.nacos.payload import Payload, encode_payload
-from rollbook_registry.api.nacos.grpc import config_pushes
+from rollbook_registry.api.nacos.grpc import config_handlers, config_pushes
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.auth.password_verification import PasswordHasher
@@ -291,6 +292,35 @@ async def test_a_push_that_the_client_acknowledges_but_loses_is_repeated(registr
     assert state.confirmed == state.notified == compute_md5(b"b")
 
 
+async def test_a_push_is_not_repeated_while_the_delay_is_the_registrys_own(registry, connect, monkeypatch):
+    center, client, checks = registry.server.configs, await connect(), []
+    await client.publish("a")
+    assert await client.listen()
+    detector = registry.server.nacos_grpc._streams.silence
+    monkeypatch.setattr(config_pushes.GrpcConfigListener, "repeat_pushes", lambda *_: checks.append(1))
+    is_reading, may_finish, read_config = asyncio.Event(), asyncio.Event(), center.read_config
+
+    async def read_slowly(*args, **options):
+        is_reading.set()
+        await may_finish.wait()
+        return await read_config(*args, **options)
+
+    def repeats_after(gap):
+        checks.clear()
+        detector._last_check_at = detector._clock() - gap
+        registry.server.nacos_grpc.check_silent_clients()
+        return bool(checks)
+
+    monkeypatch.setattr(center, "read_config", read_slowly)
+    query = asyncio.create_task(client.query())
+    await is_reading.wait()
+    assert not repeats_after(-60)
+    may_finish.set()
+    await query
+    assert not repeats_after(2)
+    assert repeats_after(-60)
+
+
 @pytest.mark.parametrize("ending", ["fetch", "listen", "stop"])
 async def test_repeated_pushes_back_off_and_end_when_the_client_catches_up(registry, connect, ending):
     await (await connect()).publish("a")
@@ -390,6 +420,64 @@ async def test_tagged_release_matches_the_connection_label(connect, removed):
     assert await client.query(tag="none") == NOT_FOUND
     assert await client.remove(tag=removed) == OK
     assert (await blue.query())["content"] == "formal"
+
+
+@pytest.mark.parametrize("size", [10, 5000, 100_000])
+async def test_shared_responses_match_each_readers_version(registry, connect, size):
+    client, beta = await connect(), await connect(client_ip="192.0.2.7")
+    for each in (client, beta):
+        await each.listen()
+    same, other = "a" * size, "b" * size
+
+    async def read(reader):
+        found = await reader.query()
+        assert await reader.query() == found
+        assert await reader.query(requestId="7") == found | {"requestId": "7"}
+        return found.get("content"), found.get("encryptedDataKey"), found["beta"], found.get("contentType")
+
+    await client.publish(same, type="yaml", encryptedDataKey="first")
+    await client.publish(same, betaIps="192.0.2.7", encryptedDataKey="gray")
+    assert await read(beta) == (same, "gray", True, "yaml")
+    assert await read(client) == (same, "first", False, "yaml")
+    await client.publish(same, type="json", encryptedDataKey="second")
+    assert await read(beta) == (same, "gray", True, "json")
+    assert await read(client) == (same, "second", False, "json")
+    await client.publish(other, betaIps="192.0.2.8")
+    assert await read(beta) == (same, "second", False, "json")
+    await client.remove()
+    assert await client.query() == NOT_FOUND
+    await client.publish(same, type="json", encryptedDataKey="third")
+    assert await read(client) == (same, "third", False, "json")
+
+
+async def test_a_shared_response_is_compressed_once(connect, monkeypatch):
+    clients, compress = [await connect() for _ in range(3)], Mock(wraps=config_handlers.compress_message)
+    monkeypatch.setattr(config_handlers, "compress_message", compress)
+    await clients[0].publish("a" * 100_000)
+    for client in clients:
+        await client.listen()
+    found = await asyncio.gather(*(client.query() for client in clients))
+    assert ([each["content"] for each in found], compress.call_count) == (["a" * 100_000] * 3, 1)
+
+
+async def test_a_denied_reader_does_not_receive_the_shared_response(start):
+    registry = await start(nacos_grpc=True, grpc_port=0, nacos_auth=True)
+    logins, records = registry.server.logins, registry.server.record_service
+    logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
+    await logins.users.create_user("ann", "correct horse", by=UNRESTRICTED_CLIENT)
+    await registry.server.configs.writer.publish(KEY, b"secret" * 20_000, author=Author("x"))
+    await records.write_records(RoleChange("r", RoleRecord(users=("ann",), grants=(Grant(access="read"),))))
+    token = (await logins.log_in("ann", "correct horse", peer="127.0.0.1")).access_token
+    body = json.dumps({"dataId": "demo.yaml", "group": "G"}).encode()
+    request = encode_payload(Payload("ConfigQueryRequest", body, headers={"accessToken": token}))
+    client = ConfigsClient(registry.server.grpc_port)
+    await client.set_up()
+    assert (await client.send(request))[1]["content"] == "secret" * 20_000
+    anonymous = await client.query()
+    await records.write_records(RoleChange("r", None))
+    for denied in (anonymous, (await client.send(request))[1]):
+        assert (denied["errorCode"], denied.get("content")) == (403, None)
+    await client.close()
 
 
 # --- permissions and faults -------------------------------------------------------------------------------

@@ -102,6 +102,20 @@ async def test_writing_pauses_until_the_client_reads_and_close_sends_everything(
     assert (link.server.events, link.server.received) == (["paused", "resumed"], b"")
 
 
+async def test_large_data_is_encrypted_only_as_fast_as_the_client_reads(link):
+    await link.connect()
+    transport, data = link.server.transport, random.Random(1).randbytes(20_000_000)
+    transport.writelines([b"first", memoryview(data)])
+    last = bytearray(b"last")
+    transport.write(last)
+    last.clear()
+    assert link.server.events == ["paused"]
+    assert transport._tcp.get_write_buffer_size() < 40_000 < transport.get_write_buffer_size()
+    with link.client.makefile("rb") as file:
+        assert await asyncio.to_thread(file.read, len(data) + 9) == b"first" + data + b"last"
+    await until(lambda: link.server.events == ["paused", "resumed"])
+
+
 async def test_the_connection_ends_as_soon_as_the_client_confirms_a_close(link):
     await link.connect()
     link.server.transport.close()

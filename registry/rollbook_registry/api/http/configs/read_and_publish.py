@@ -73,6 +73,7 @@ from rollbook_registry.api.serving.long_polls import has_disconnected
 from rollbook_registry.api.serving.middleware import dump_json, make_json_response
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.configs.config_center import LARGE_CONTENT_BYTES
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient, make_client_id
 from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.managed_configs import FORCED
@@ -424,9 +425,10 @@ class ConfigsApi:
             config = find_config(key, _make_client(request.peer, tag, identity))
             if config is None:
                 return None
-            return make_config_reply(
+            reply = make_config_reply(
                 config, known if known is not None else parse_etag(request.head.if_none_match)
             )
+            return reply if len(reply.body) <= LARGE_CONTENT_BYTES else None
 
         return handle
 

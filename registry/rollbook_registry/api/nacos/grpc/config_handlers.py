@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem, over_limit
 from rollbook.model.configs import BETA
+from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import paced
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher, ConfigWatches
 from rollbook_registry.auth.core.config_access import READ, WRITE
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.relayed_pods import RelayedPod
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
 
 
 CANCEL_WATCH: Final = "CANCEL_WATCH"
@@ -51,7 +54,7 @@ class ConfigRequestHandlers:
 
     async def handle_query(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ConfigQueryRequest
-    ) -> messages.NacosResponse:
+    ) -> messages.NacosResponse | bytes:
         key = _read_key(request)
         client = connection.peer.config_client
         if request.tag and request.tag.strip():
@@ -67,14 +70,20 @@ class ConfigRequestHandlers:
                 message="config data not exist",
                 success=False,
             )
-        return messages.ConfigQueryResponse(
-            content=config.content.decode(),
-            encrypted_data_key=config.record.encrypted_data_key,
-            content_type=self._center.catalog.find_type(config),
-            md5=config.record.md5,
-            last_modified=round(config.record.changed_at * 1000),
-            beta=config.key.gray == BETA,
+        # A gray release takes its type from the regular version, which can change independently.
+        content_type = self._center.catalog.find_type(config)
+        if request.request_id:  # A response that echoes a request ID cannot be shared.
+            return _make_query_response(config, content_type)
+        is_shared = self._center.subscriptions.has_several_listeners(key)
+        compress = (
+            is_shared and connection.stream.accepts_gzip and len(config.content) >= MIN_COMPRESSED_BYTES
         )
+
+        def encode() -> bytes:
+            message = messages.encode_message(_make_query_response(config, content_type))
+            return finish_steps(compress_message(message)) if compress else message
+
+        return self._center.encodings.encode_once(config, ("grpc", content_type, compress), encode)
 
     async def handle_publish(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ConfigPublishRequest
@@ -194,6 +203,17 @@ class ConfigRequestHandlers:
             is_initial=bool(request.initializing),
         )
         return messages.ConfigFuzzyWatchResponse()
+
+
+def _make_query_response(config: StoredConfig, content_type: str) -> messages.ConfigQueryResponse:
+    return messages.ConfigQueryResponse(
+        content=config.content.decode(),
+        encrypted_data_key=config.record.encrypted_data_key,
+        content_type=content_type,
+        md5=config.record.md5,
+        last_modified=round(config.record.changed_at * 1000),
+        beta=config.key.gray == BETA,
+    )
 
 
 def _read_key(request: messages.ConfigRequest) -> ConfigKey:

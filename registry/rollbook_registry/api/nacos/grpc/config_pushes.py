@@ -110,7 +110,8 @@ class GrpcConfigListener(ConfigListener):
         known = self.configs.get(key)
         if known is None or (known.confirmed, known.notified) != (md5, current):
             self._center.subscriptions.subscribe(self, key, md5)
-            self._center.subscriptions.set_notified(self, key, current)
+            if current != md5:
+                self._center.subscriptions.set_notified(self, key, current)
         if key.namespace == self._default_namespace:
             self._default_names[tenant.strip()] = None
         self._end_push(key)

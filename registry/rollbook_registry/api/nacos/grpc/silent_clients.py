@@ -21,6 +21,9 @@ Clients that disconnect within the same number of seconds after a stall are assu
 than shut down.
 """
 
+LATE_THRESHOLD: Final = 1.25
+"""Checks run every second. After a gap of this many seconds, requests may be waiting to be read."""
+
 
 class SilenceDetector:
     def __init__(
@@ -38,6 +41,7 @@ class SilenceDetector:
         now = self._clock()
         if now - self._last_check_at >= STALL_THRESHOLD:
             self._stall_ended_at = now
+        is_late = now - self._last_check_at >= LATE_THRESHOLD
         self._last_check_at = now
         settings = self._context.settings
         silent_since = now - settings.nacos_detect_after
@@ -47,7 +51,9 @@ class SilenceDetector:
             if connection is None:
                 continue
             connection.config_listener.expire_pushes(now)
-            connection.config_listener.repeat_pushes(now)
+            # Repeat a push only if the registry is waiting for the client, and not the other way around.
+            if not is_late and not transport.owes_response:
+                connection.config_listener.repeat_pushes(now)
             if connection.last_active_at > silent_since:
                 continue
             sent_at = previous.get(transport)

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.discovery.subscriptions.list_frames import ListEncoding
     from rollbook_registry.incidents.core.pod_health import PodHealthTable
 
 _NOT_ANSWERED: Final = "not answered"
@@ -55,28 +54,11 @@ class RequestQueue(Protocol):
         """Queue a request. After the store is checked, call ``answer_request`` or ``refuse_request``."""
 
 
-class ConfigFrames:
-    """Caches the most recent frame, so that a change pushed to many sessions is encoded only once."""
-
-    def __init__(self) -> None:
-        self._last: dict[str, tuple[StoredConfig, str, bytes]] = {}
-        """The last frame for each subprotocol. Only one is kept, because content can be large."""
-
-    def encode_text(self, config: StoredConfig, tag: str, encoding: ListEncoding) -> bytes:
-        last = self._last.get(encoding.subprotocol)
-        if last is not None and last[0] is config and last[1] == tag:
-            return last[2]
-        data = encoding.encode_frame(make_config_frame(config.key.config, tag, config, with_text=True))
-        self._last[encoding.subprotocol] = (config, tag, data)
-        return data
-
-
 class ConfigServices(NamedTuple):
     """The objects that all sessions share to serve configurations."""
 
     center: ConfigCenter
     queue: RequestQueue
-    frames: ConfigFrames
     pod_health: PodHealthTable
 
 
@@ -357,8 +339,13 @@ class TaggedConfigs(ConfigListener):
         transport, tag = self._transport, self.client.tag
         if config is None:
             transport.send_response(make_config_frame(key, tag, None, with_text=False))
-        else:
-            transport.send_frame(self._services.frames.encode_text(config, tag, transport.encoding))
+            return
+        frame = self._services.center.encodings.encode_once(
+            config,
+            (transport.encoding.subprotocol, tag),
+            lambda: transport.encoding.encode_frame(make_config_frame(key, tag, config, with_text=True)),
+        )
+        transport.send_frame(frame)
 
 
 def make_config_frame(

@@ -14,7 +14,7 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
-from rollbook_registry.api.sessions.core.config_subscriptions import ConfigFrames, ConfigServices
+from rollbook_registry.api.sessions.core.config_subscriptions import ConfigServices
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.app.settings import RegistrySettings
@@ -93,7 +93,7 @@ class Harness:
     def __init__(self, center, directory):
         self.center = center
         self.encoding = CountingEncoding()
-        self.services = ConfigServices(center, ConfigRequestQueue(center), ConfigFrames(), None)
+        self.services = ConfigServices(center, ConfigRequestQueue(center), None)
         self.registry = Registry(
             RegistrySettings(data_dir=directory, auth="none"), clock=time.monotonic, wall=time.time
         )

@@ -17,7 +17,7 @@ from rollbook.configs import ConfigRef
 from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
-from rollbook_registry.api.sessions.core.config_subscriptions import ConfigFrames, ConfigServices
+from rollbook_registry.api.sessions.core.config_subscriptions import ConfigServices
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.app.settings import RegistrySettings
@@ -56,7 +56,7 @@ class Simulation:
         self.random = random.Random(seed)
         self.center = center
         self.confirm_current = center.confirm_current
-        self.services = ConfigServices(center, ConfigRequestQueue(center), ConfigFrames(), None)
+        self.services = ConfigServices(center, ConfigRequestQueue(center), None)
         settings = RegistrySettings(data_dir=directory, auth="none")
         self.registry = Registry(settings, clock=time.monotonic, wall=time.time)
         self.client = SessionState(LeaseId("client"))

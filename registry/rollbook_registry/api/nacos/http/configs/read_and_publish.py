@@ -20,6 +20,7 @@ from rollbook_registry.api.serving.auditing import audit_reply
 from rollbook_registry.api.serving.middleware import CONTEXT_KEY
 from rollbook_registry.auth.audit import AuditedRequest
 from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.configs.config_center import LARGE_CONTENT_BYTES
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
 from rollbook_registry.configs.core.write_request import NO_DETAILS
 
@@ -134,12 +135,6 @@ def make_text_headers(config: StoredConfig, config_type: str) -> tuple[tuple[str
     )
 
 
-def make_text_reply(config: StoredConfig, codec: V1Codec, headers: tuple[tuple[str, str], ...]) -> HttpReply:
-    if codec is V1_CONFIGS:
-        return HttpReply(200, config.content, content_type=TEXT, headers=headers)
-    return codec.encode_result(config.content.decode())._replace(content_type=JSON_UTF8, headers=headers)
-
-
 class ConfigHandlers:
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
@@ -166,11 +161,23 @@ class ConfigHandlers:
             config = find_version(formal)
             if config is None:
                 return self._not_found_reply(codec)
+            if len(config.content) > LARGE_CONTENT_BYTES:
+                return None
             if config.record is not last_record:
                 last_record, last_headers = config.record, make_text_headers(config, config.record.type)
-            return make_text_reply(config, codec, last_headers)
+            return self._make_text_reply(config, codec, last_headers)
 
         return answer
+
+    def _make_text_reply(
+        self, config: StoredConfig, codec: V1Codec, headers: tuple[tuple[str, str], ...]
+    ) -> HttpReply:
+        if codec is V1_CONFIGS:
+            return HttpReply(200, config.content, content_type=TEXT, headers=headers)
+        body = self._center.encodings.encode_once(
+            config, codec, lambda: codec.encode_result(config.content.decode()).body
+        )
+        return HttpReply(200, body, content_type=JSON_UTF8, headers=headers)
 
     @staticmethod
     def _not_found_reply(codec: V1Codec) -> HttpReply:
@@ -180,7 +187,7 @@ class ConfigHandlers:
         config = await self._read_config(request)
         if config is None:
             return self._not_found_reply(request.codec)
-        return make_text_reply(
+        return self._make_text_reply(
             config, request.codec, make_text_headers(config, self._center.catalog.find_type(config))
         )
 
@@ -188,11 +195,21 @@ class ConfigHandlers:
         client = find_config_client(request, requested_tag=request.parameters.get_text("tag"))
         return await self._center.read_config(read_config_key(request), client, identity=request.identity)
 
-    async def get_text_v3(self, request: RequestContext) -> Any:
+    async def get_text_v3(self, request: RequestContext) -> HttpReply:
         """Return a configuration in the v3 format, which mirrors the gRPC response."""
         config = await self._read_config(request)
         if config is None:
             return _V3_NOT_FOUND
+        codec, content_type = request.codec, self._center.catalog.find_type(config)
+        body = self._center.encodings.encode_once(
+            config,
+            ("v3", content_type),
+            lambda: codec.encode_result(self._describe_v3(config, content_type)).body,
+        )
+        return codec.ok._replace(body=body)
+
+    @staticmethod
+    def _describe_v3(config: StoredConfig, content_type: str) -> dict[str, Any]:
         gray = config.key.gray
         return {
             "resultCode": 200,
@@ -201,7 +218,7 @@ class ConfigHandlers:
             "requestId": None,
             "content": config.content.decode(),
             "encryptedDataKey": config.record.encrypted_data_key or None,
-            "contentType": self._center.catalog.find_type(config),
+            "contentType": content_type,
             "md5": config.record.md5,
             "lastModified": round(config.record.changed_at * 1000),
             "tag": gray.removeprefix(TAG_PREFIX) if gray.startswith(TAG_PREFIX) else None,
