@@ -177,9 +177,14 @@ def enable_tcp_keepalive(accepted: socket.socket | None, idle_seconds: float) ->
         "TCP_USER_TIMEOUT": round(2000 * idle_seconds),
     }
     # The client may have disconnected already.
-    with contextlib.suppress(OSError):
-        accepted.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in options.items():
-            option = getattr(socket, name, None)
-            if option is not None:
-                accepted.setsockopt(socket.IPPROTO_TCP, option, value)
+    with contextlib.suppress(OSError, ValueError):
+        # uvloop's stand-in for a socket would create a real socket object for every option.
+        borrowed = socket.socket(accepted.family, socket.SOCK_STREAM, 0, accepted.fileno())
+        try:
+            borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for name, value in options.items():
+                option = getattr(socket, name, None)
+                if option is not None:
+                    borrowed.setsockopt(socket.IPPROTO_TCP, option, value)
+        finally:
+            borrowed.detach()

@@ -5,7 +5,6 @@ They correspond to the handlers in ``com.alibaba.nacos.config.server.remote``.
 
 from __future__ import annotations
 
-import contextlib
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem, over_limit
@@ -228,8 +227,10 @@ async def _parse_contexts(
     contexts = {}
     async for context in paced(request.config_listen_contexts or ()):
         # Skip invalid names, which cannot exist anyway, so that the client's other listeners keep working.
-        with contextlib.suppress(Problem):
+        try:
             tenant = pod.resolve_namespace(context.tenant or "") if pod else context.tenant or ""
             key = config_parameters.parse_config_key(context.data_id or "", context.group or "", tenant)
-            contexts[key] = context
+        except Problem:
+            continue
+        contexts[key] = context
     return contexts
