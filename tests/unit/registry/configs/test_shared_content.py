@@ -8,10 +8,12 @@ from collections import Counter
 
 import aiohttp
 import pytest
+from tests.support.timeouts import until
 
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.config_center import LARGE_CONTENT_BYTES, LARGE_READS_PER_ITERATION
 from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.shared_encodings import MAX_CACHED_BYTES, SharedEncodings
 from rollbook_registry.configs.core.write_request import Author
 
@@ -69,3 +71,20 @@ async def test_http_readers_receive_their_own_version(registry, path):
         assert await read("192.0.2.8") == []
         await publish("c")
         assert await read("192.0.2.8") == ["c"]
+
+
+async def test_notifications_of_large_content_are_sent_in_short_steps(registry):
+    center, steps = registry.server.configs, [0]
+    loop = asyncio.get_running_loop()
+
+    class Listener(ConfigListener):
+        def notify_config(self, _key, _config):
+            if not steps[-1]:
+                loop.call_soon(steps.append, 0)
+            steps[-1] += 1
+
+    for _ in range(100):
+        center.subscriptions.subscribe(Listener(), KEY, "")
+    await center.writer.publish(KEY, b"a" * 1_000_000, author=Author("x"))
+    await until(lambda: sum(steps) == 100)
+    assert max(steps) < 10
