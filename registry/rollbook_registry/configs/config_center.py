@@ -14,7 +14,7 @@ import msgspec
 
 from rollbook.errors import Problem, over_limit
 from rollbook_common.program.heap import trim_heap
-from rollbook_common.program.pacing import select_paced
+from rollbook_common.program.pacing import paced, select_paced
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.configs.broken_content import BrokenContent
@@ -287,8 +287,20 @@ class ConfigCenter:
         return await select_paced(
             self.catalog.iter_configs(wanted.namespace),
             lambda config: self.access.can_read(identity, config.key.config) and wanted.matches(config),
-            sort_key=lambda config: config.key,
         )
+
+    async def search_after(
+        self, wanted: ConfigFilter, identity: ClientIdentity, after: tuple[str, ...], *, limit: int
+    ) -> list[StoredConfig]:
+        """Return up to ``limit`` results of `search_configs` that follow a key, without finding the rest."""
+        await self.confirm_current()
+        found = []
+        async for config in paced(self.catalog.iter_configs(wanted.namespace, (*after, ""))):
+            if self.access.can_read(identity, config.key.config) and wanted.matches(config):
+                found.append(config)
+                if len(found) == limit:
+                    break
+        return found
 
     async def list_accessible_keys(self, identity: ClientIdentity) -> list[ConfigKey]:
         """Return the configurations that the client can read or write, including deleted ones.

@@ -9,16 +9,14 @@ from rollbook.patterns import compile_wildcards
 from rollbook_common.api.config_search import ConfigMatch, ConfigMatches
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
-from rollbook_common.program.pacing import paced, run_paced
-from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook_common.program.pacing import paced
 from rollbook_registry.configs.core.key_and_text_search import SearchTerm
 from rollbook_registry.configs.core.key_index import build_index
 from rollbook_registry.configs.core.search import make_name_pattern
-from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import MAX_SMALL_JOB_BYTES, RequestQueue, run_in_worker
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import AsyncIterator, Callable
 
     from rollbook_common.api.config_search import MatchingLine
     from rollbook_registry.auth.core.identity import ClientIdentity
@@ -48,9 +46,9 @@ class ContentSearch:
         """
         page, term = ConfigMatches(), SearchTerm(text)
         async with self._queue.take_turn():
-            candidates = await self._list_candidates(viewer, text, scope, after)
+            await self._center.confirm_current()
             deadline = time.monotonic() + PAGE_SECONDS
-            async for cursor, is_named, config in paced(candidates):
+            async for cursor, is_named, config in self._iter_candidates(viewer, text, scope, after):
                 is_encrypted = bool(config.record.encrypted_data_key)
                 lines, is_complete = ([], True) if is_encrypted else await self._find_lines(term, config)
                 if not lines and not is_complete:
@@ -74,22 +72,23 @@ class ContentSearch:
                     break
         return page
 
-    async def _list_candidates(
+    async def _iter_candidates(
         self, viewer: ClientIdentity, text: str, scope: ConfigFilter, after: str
-    ) -> list[tuple[str, bool, StoredConfig]]:
-        """Return the cursor of each remaining version, whether its name matches, and the version itself."""
-        center = self._center
-        configs = await center.search_configs(scope, viewer)
-        async for first in paced(await search_gray_releases(center, scope, viewer)):
-            configs += center.catalog.gray_versions(first.key.config)
+    ) -> AsyncIterator[tuple[str, bool, StoredConfig]]:
+        """Yield the cursor of each remaining version, whether its name matches, and the version itself."""
+        catalog, can_read = self._center.catalog, self._center.access.can_read
         matches_name = compile_wildcards(make_name_pattern(text.lower()))
-        candidates = []
-        async for config in paced(configs):
-            is_named = matches_name(config.key.config.data_id.lower())
-            cursor = f"{0 if is_named else 1}/{config.key.config}/{config.key.gray}"
-            if cursor > after:
-                candidates.append((cursor, is_named, config))
-        return await run_paced(sort_in_steps(candidates, lambda candidate: candidate[0]))
+        last = tuple(after.split("/"))
+        for rank, is_named in (("0", True), ("1", False)):
+            if rank < last[0]:
+                continue
+            async for key in paced(catalog.iter_keys(scope.namespace, last[1:4] if rank == last[0] else ())):
+                if matches_name(key.data_id.lower()) != is_named or not can_read(viewer, key):
+                    continue
+                async for config in paced(catalog.list_served(key)):
+                    cursor = (rank, *key, config.key.gray)
+                    if cursor > last and scope.matches(config):
+                        yield "/".join(cursor), is_named, config
 
     async def _find_lines(self, term: SearchTerm, config: StoredConfig) -> tuple[list[MatchingLine], bool]:
         """Return the matching lines, and whether the search was complete. A syntax error can hide keys."""

@@ -15,6 +15,7 @@ exist, is not reported as a change, and appears in no list of versions.
 
 from __future__ import annotations
 
+import bisect
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -123,6 +124,7 @@ class ConfigCatalog:
 
     def __init__(self) -> None:
         self._configs: dict[ConfigKey, dict[str, _Version]] = {}
+        self._sorted_keys: list[ConfigKey] = []
         self.counts: Counter[str] = Counter()
         self.stored_bytes = 0
         self.dubbo_count = self.dubbo_bytes = 0
@@ -237,6 +239,7 @@ class ConfigCatalog:
         versions = self._configs.get(config)
         if versions is None:
             versions = self._configs[config] = {}
+            bisect.insort(self._sorted_keys, config)
         version = versions.get(gray)
         if version is None:
             version = versions[gray] = _Version()
@@ -277,6 +280,7 @@ class ConfigCatalog:
         del versions[gray]
         if not versions:
             del self._configs[config]
+            del self._sorted_keys[bisect.bisect_left(self._sorted_keys, config)]
 
     def _is_served(self, key: ConfigKey) -> bool:
         return any(version.served is not None for _, version in _list_published(self._configs.get(key, {})))
@@ -395,13 +399,27 @@ class ConfigCatalog:
         """Return the name and latest record of each version, including deletions. This never raises."""
         return [(gray, one.record) for gray, one in _list_published(self._configs.get(key, {})) if one.record]
 
-    def iter_configs(self, namespace: str | None = None) -> Iterator[StoredConfig]:
-        """Yield the regular version of each configuration, in no particular order."""
+    def iter_keys(self, namespace: str | None = None, start: tuple[str, ...] = ()) -> Iterator[ConfigKey]:
+        """Yield the sorted keys from ``start`` on, including deleted ones. Writes can happen meanwhile."""
         self._check_complete()
-        for key, versions in self._configs.items():
-            formal = versions.get(FORMAL)
-            if formal is not None and formal.served is not None and namespace in {None, key.namespace}:
-                yield formal.served
+        first = bisect.bisect_left(self._sorted_keys, max(start, (namespace or "",)))
+        for key in self._sorted_keys[first:]:
+            if namespace not in {None, key.namespace}:
+                return
+            self._check_complete()
+            yield key
+
+    def iter_configs(
+        self, namespace: str | None = None, start: tuple[str, ...] = ()
+    ) -> Iterator[StoredConfig]:
+        """Yield the regular version of each configuration in `iter_keys`."""
+        for key in self.iter_keys(namespace, start):
+            if served := self._configs.get(key, {}).get(FORMAL, _NO_VERSION).served:
+                yield served
+
+    def list_served(self, key: ConfigKey) -> list[StoredConfig]:
+        """Return the regular version and the gray releases, sorted by name."""
+        return [v.served for _, v in sorted(_list_published(self._configs.get(key, {}))) if v.served]
 
     def iter_version_keys(self) -> Iterator[VersionKey]:
         """Yield the keys of all regular versions and gray releases, including deleted ones."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import zlib
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from rollbook.parsers.findings import ContentError
-from rollbook_common.configs.keys.model import KeyedContent, extend_name, relax_name
+from rollbook.parsers.findings import ContentError, normalize_content
+from rollbook_common.configs.keys.model import MAX_VALUES, KeyedContent, extend_name, relax_name
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
 from rollbook_common.configs.secret_masking import find_secrets
 
@@ -19,8 +20,11 @@ if TYPE_CHECKING:
     from rollbook_common.configs.keys.model import Key
     from rollbook_registry.configs.core.catalog import StoredConfig
 
-MAX_CACHE_BYTES: Final = 16 * 1024 * 1024
+MAX_CACHE_BYTES: Final = 32 * 1024 * 1024
+"""Enough for 20,000 configurations of 2 KB, or for about 60 MB of larger ones."""
 _ENTRY_OVERHEAD: Final = 500
+_SIMPLE_KEY: Final = re.compile(r"[^\[<\n]+")
+_MAX_SIMPLE_NAME: Final = 200
 
 PARSERS: Final = {name: name for name in KEYED_TYPES} | {"text": "yaml"}
 """A data ID often has no extension, and then only the application knows that the content is YAML."""
@@ -48,18 +52,52 @@ _DECODER: Final = msgspec.msgpack.Decoder(KeyIndex)
 
 def build_index(content: bytes, config_type: str) -> bytes:
     """Return the compressed index of content whose type is in `PARSERS`."""
-    parsed = KeyedContent(content, PARSERS[config_type])
-    names, places, is_complete = [], [], not parsed.error
-    try:
-        for document in parsed.documents:
-            for name, *place in _iter_keys(parsed.build_tree([document]), "", 0):
-                names.append(name + "\n")
-                places += place
-    except ContentError:
-        is_complete = False
-    secrets = list(find_secrets(parsed.text.encode(), config_type))
-    index = KeyIndex("".join(names).encode(errors="replace").decode(), places, secrets, is_complete)
+    text = normalize_content(content.decode(), PARSERS[config_type])
+    keys, is_complete = _scan_simple_yaml(text) if PARSERS[config_type] == "yaml" else [], True
+    if not keys:
+        parsed = KeyedContent(content, PARSERS[config_type])
+        is_complete = not parsed.error
+        try:
+            for document in parsed.documents:
+                keys += _iter_keys(parsed.build_tree([document]), "", 0)
+        except ContentError:
+            is_complete = False
+    names = "".join(key[0] + "\n" for key in keys).encode(errors="replace").decode()
+    places = [number for key in keys for number in key[1:]]
+    index = KeyIndex(names, places, list(find_secrets(text.encode(), config_type)), is_complete)
     return zlib.compress(msgspec.msgpack.encode(index))
+
+
+def _scan_simple_yaml(text: str) -> list[tuple[str, int, int, int]]:
+    """Return the keys like `_iter_keys`, but without the cost of building trees.
+
+    Return nothing if the content needs the trees, for example because it has an anchor or an error.
+    """
+    from rollbook.parsers.yaml_events import prepare_source, read_events  # noqa: PLC0415  # slow to import
+
+    keys: list[tuple[str, int, int, int]] = []
+    opened = [("", False)]  # the name of each open collection, and whether it is a mapping
+    name = None  # the name of the key whose value comes next
+    try:
+        for event in read_events(text, prepare_source(text)):
+            kind, (parent, is_mapping) = type(event).__name__, opened[-1]
+            if getattr(event, "anchor", None) or (kind == "ScalarEvent" and len(opened) == 1):
+                return []
+            if kind in {"MappingEndEvent", "SequenceEndEvent"}:
+                opened.pop()
+            elif is_mapping and name is None:
+                is_simple = kind == "ScalarEvent" and _SIMPLE_KEY.fullmatch(event.value)
+                if not is_simple or len(parent) > _MAX_SIMPLE_NAME or len(keys) > MAX_VALUES:
+                    return []
+                name = extend_name(parent, relax_name(event.value))
+                keys.append((name, len(parent), event.start_mark.index, event.end_mark.index))
+            else:
+                if kind in {"MappingStartEvent", "SequenceStartEvent"}:
+                    opened.append((parent if name is None else name, kind == "MappingStartEvent"))
+                name = None
+    except ContentError:
+        return []
+    return keys
 
 
 def _iter_keys(key: Key, name: str, parent_length: int) -> Iterator[tuple[str, int, int, int]]:

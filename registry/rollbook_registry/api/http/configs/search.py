@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.config_center import ConfigCenter
 
 MATCHES_PER_PAGE: Final = 1000
-"""Pages are large, because each of them has to list and sort all configurations."""
 MAX_TEXT_LENGTH: Final = 500
 
 
