@@ -14,7 +14,7 @@ import msgspec
 
 from rollbook.errors import Problem, over_limit
 from rollbook_common.program.heap import trim_heap
-from rollbook_common.program.pacing import paced, select_paced
+from rollbook_common.program.pacing import select_paced
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.configs.broken_content import BrokenContent
@@ -55,6 +55,8 @@ if TYPE_CHECKING:
 LARGE_CONTENT_BYTES: Final = 64 * 1024
 LARGE_READS_PER_ITERATION: Final = 8
 """Readers of large content take turns, because serving thousands at once would block the event loop."""
+MAX_CACHED_LISTS: Final = 8
+"""A cached list refers to the catalog's content, so it needs only 8 bytes for each configuration."""
 
 WIDE_BYTES_PER_TRIM: Final = 4 * 1024 * 1024
 """Bytes of non-ASCII content after which free heap pages are returned to the operating system.
@@ -148,16 +150,18 @@ class ConfigCenter:
         self.key_indexes = KeyIndexCache()
         self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = [self.key_indexes.discard]
         self._readable_counts = ReadableCounts(self.catalog, self.access)
+        self._results: dict[object, list[StoredConfig]] = {}
         self._record_service = record_service
         self._wide_bytes = 0
         record_service.listeners.append(self._apply_records)
-        record_service.outdated_listeners.append(self.catalog.discard_outdated)
+        record_service.outdated_listeners.append(self._discard_outdated)
         record_service.reload_listeners.append(self._finish_reload)
         # Recheck all listeners after an outage, because clients may have subscribed with content that differs
         # from this replica's last known content.
         record_service.confirmation_listeners.append(self.subscriptions.notify_all_changes)
 
     def _apply_records(self, changes: Sequence[RecordChange]) -> None:
+        self._results = {}
         self.catalog.unreadable = find_unreadable_configs(self._record_service.unreadable_keys)
         permissions_differ = self.access.apply_changes(changes)
         self._notify_changes(self.catalog.apply_changes(changes))
@@ -178,6 +182,10 @@ class ConfigCenter:
         if self._wide_bytes > WIDE_BYTES_PER_TRIM:
             self._wide_bytes = 0
             trim_heap()
+
+    def _discard_outdated(self, deletions: Sequence[RecordChange]) -> None:
+        self._results = {}
+        self.catalog.discard_outdated(deletions)
 
     def _finish_reload(self) -> None:
         self._notify_changes(self.catalog.finish_reload())
@@ -284,23 +292,17 @@ class ConfigCenter:
         """Return the matching regular versions that the client can read, sorted by key."""
         if self.needs_confirmation:
             await self.confirm_current()
-        return await select_paced(
-            self.catalog.iter_configs(wanted.namespace),
-            lambda config: self.access.can_read(identity, config.key.config) and wanted.matches(config),
-        )
-
-    async def search_after(
-        self, wanted: ConfigFilter, identity: ClientIdentity, after: tuple[str, ...], *, limit: int
-    ) -> list[StoredConfig]:
-        """Return up to ``limit`` results of `search_configs` that follow a key, without finding the rest."""
-        await self.confirm_current()
-        found = []
-        async for config in paced(self.catalog.iter_configs(wanted.namespace, (*after, ""))):
-            if self.access.can_read(identity, config.key.config) and wanted.matches(config):
-                found.append(config)
-                if len(found) == limit:
-                    break
-        return found
+        # All pages of a list share one result. If the cache is invalidated during the search, the stale result
+        # is discarded along with it.
+        results, query = self._results, (wanted, *self.access.list_grants(identity))
+        if (found := results.get(query)) is None:
+            found = results[query] = await select_paced(
+                self.catalog.iter_configs(wanted.namespace),
+                lambda config: self.access.can_read(identity, config.key.config) and wanted.matches(config),
+            )
+            if len(results) > MAX_CACHED_LISTS:
+                del results[next(iter(results))]
+        return list(found)
 
     async def list_accessible_keys(self, identity: ClientIdentity) -> list[ConfigKey]:
         """Return the configurations that the client can read or write, including deleted ones.

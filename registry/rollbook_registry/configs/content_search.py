@@ -9,7 +9,7 @@ from rollbook.patterns import compile_wildcards
 from rollbook_common.api.config_search import ConfigMatch, ConfigMatches
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
-from rollbook_common.program.pacing import paced
+from rollbook_common.program.pacing import Pacer
 from rollbook_registry.configs.core.key_and_text_search import SearchTerm
 from rollbook_registry.configs.core.key_index import build_index
 from rollbook_registry.configs.core.search import make_name_pattern
@@ -78,17 +78,19 @@ class ContentSearch:
         """Yield the cursor of each remaining version, whether its name matches, and the version itself."""
         catalog, can_read = self._center.catalog, self._center.access.can_read
         matches_name = compile_wildcards(make_name_pattern(text.lower()))
-        last = tuple(after.split("/"))
+        last, pacer = tuple(after.split("/")), Pacer()
         for rank, is_named in (("0", True), ("1", False)):
             if rank < last[0]:
                 continue
-            async for key in paced(catalog.iter_keys(scope.namespace, last[1:4] if rank == last[0] else ())):
+            for key in catalog.iter_keys(scope.namespace, last[1:4] if rank == last[0] else ()):
+                await pacer.pause_if_due()
                 if matches_name(key.data_id.lower()) != is_named or not can_read(viewer, key):
                     continue
-                async for config in paced(catalog.list_served(key)):
+                for config in catalog.list_served(key):
                     cursor = (rank, *key, config.key.gray)
                     if cursor > last and scope.matches(config):
                         yield "/".join(cursor), is_named, config
+                        await pacer.pause_if_due()
 
     async def _find_lines(self, term: SearchTerm, config: StoredConfig) -> tuple[list[MatchingLine], bool]:
         """Return the matching lines, and whether the search was complete. A syntax error can hide keys."""

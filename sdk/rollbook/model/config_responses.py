@@ -81,7 +81,6 @@ class ConfigPage(msgspec.Struct, kw_only=True):
     """One page of configurations, sorted by namespace, group, and data ID.
 
     To fetch the next page, pass `next` as the `after` parameter. `next` is empty on the last page.
-    `total` is counted when the first page is read.
     """
 
     total: int

@@ -409,12 +409,10 @@ class ConfigCatalog:
             self._check_complete()
             yield key
 
-    def iter_configs(
-        self, namespace: str | None = None, start: tuple[str, ...] = ()
-    ) -> Iterator[StoredConfig]:
-        """Yield the regular version of each configuration in `iter_keys`."""
-        for key in self.iter_keys(namespace, start):
-            if served := self._configs.get(key, {}).get(FORMAL, _NO_VERSION).served:
+    def iter_configs(self, namespace: str | None = None) -> Iterator[StoredConfig]:
+        """Yield the regular version of each configuration, sorted by key."""
+        for key in self.iter_keys(namespace):
+            if served := self._configs[key].get(FORMAL, _NO_VERSION).served:
                 yield served
 
     def list_served(self, key: ConfigKey) -> list[StoredConfig]:

@@ -10,7 +10,7 @@ import msgspec
 
 from rollbook.parsers.findings import ContentError, normalize_content
 from rollbook_common.configs.keys.model import MAX_VALUES, KeyedContent, extend_name, relax_name
-from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
+from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES, MAX_KEY_DEPTH
 from rollbook_common.configs.secret_masking import find_secrets
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def build_index(content: bytes, config_type: str) -> bytes:
     names = "".join(key[0] + "\n" for key in keys).encode(errors="replace").decode()
     places = [number for key in keys for number in key[1:]]
     index = KeyIndex(names, places, list(find_secrets(text.encode(), config_type)), is_complete)
-    return zlib.compress(msgspec.msgpack.encode(index))
+    return zlib.compress(msgspec.msgpack.encode(index), level=1)
 
 
 def _scan_simple_yaml(text: str) -> list[tuple[str, int, int, int]]:
@@ -73,29 +73,31 @@ def _scan_simple_yaml(text: str) -> list[tuple[str, int, int, int]]:
 
     Return nothing if the content needs the trees, for example because it has an anchor or an error.
     """
-    from rollbook.parsers.yaml_events import prepare_source, read_events  # noqa: PLC0415  # slow to import
+    import yaml  # noqa: PLC0415  # slow to import
+
+    from rollbook.parsers.yaml_events import SAFE_LOADER, prepare_source  # noqa: PLC0415
 
     keys: list[tuple[str, int, int, int]] = []
     opened = [("", False)]  # the name of each open collection, and whether it is a mapping
     name = None  # the name of the key whose value comes next
     try:
-        for event in read_events(text, prepare_source(text)):
-            kind, (parent, is_mapping) = type(event).__name__, opened[-1]
-            if getattr(event, "anchor", None) or (kind == "ScalarEvent" and len(opened) == 1):
-                return []
-            if kind in {"MappingEndEvent", "SequenceEndEvent"}:
+        for event in iter(SAFE_LOADER(prepare_source(text)).get_event, None):
+            kind, (parent, is_mapping) = type(event), opened[-1]
+            if kind is yaml.MappingEndEvent or kind is yaml.SequenceEndEvent:
                 opened.pop()
+            elif getattr(event, "anchor", None) or len(opened) > MAX_KEY_DEPTH:
+                return []
             elif is_mapping and name is None:
-                is_simple = kind == "ScalarEvent" and _SIMPLE_KEY.fullmatch(event.value)
+                is_simple = kind is yaml.ScalarEvent and _SIMPLE_KEY.fullmatch(event.value)
                 if not is_simple or len(parent) > _MAX_SIMPLE_NAME or len(keys) > MAX_VALUES:
                     return []
                 name = extend_name(parent, relax_name(event.value))
                 keys.append((name, len(parent), event.start_mark.index, event.end_mark.index))
             else:
-                if kind in {"MappingStartEvent", "SequenceStartEvent"}:
-                    opened.append((parent if name is None else name, kind == "MappingStartEvent"))
+                if kind is yaml.MappingStartEvent or kind is yaml.SequenceStartEvent:
+                    opened.append((parent if name is None else name, kind is yaml.MappingStartEvent))
                 name = None
-    except ContentError:
+    except (ContentError, ValueError, yaml.YAMLError):
         return []
     return keys
 

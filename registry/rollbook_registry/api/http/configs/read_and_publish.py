@@ -8,6 +8,7 @@ same URLs.
 from __future__ import annotations
 
 import asyncio
+import bisect
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -365,24 +366,22 @@ class ConfigsApi:
             source=values[SOURCE_FILTER],
             text=values[CONTAINED_TEXT].encode(),
         )
-        # The cursor consists of the last key and the total, so that only the first page has to count.
-        cursor, size = values[AFTER].split("/"), values[CONFIGS_PER_PAGE]
-        after, total = tuple(cursor[:3]), "".join(cursor[3:])[:9]
         if values[GRAY_FILTER]:
             found = await search_gray_releases(self._center, wanted, identity)
             await check_not_corrupted(self._center, wanted, identity)
-        elif total.isdecimal():
-            found = await self._center.search_after(wanted, identity, after, limit=size + 1)
         else:
             found = await self._center.search_configs(wanted, identity)
         if not found:
             self._center.access.check_reads_any(identity)
-        count = int(total) if total.isdecimal() else len(found)
-        left = [config for config in found if config.key.config > after]
+        after, size = tuple(values[AFTER].split("/")), values[CONFIGS_PER_PAGE]
+        left = found[bisect.bisect_right(found, after, key=lambda config: config.key.config) :]
         page = left[:size]
-        next_cursor = f"{page[-1].key.config}/{count}" if len(left) > size else ""
         # A page can be large, because each configuration can have a schema of 32,768 characters.
-        fields = msgspec.to_builtins(ConfigPage(total=count, next=next_cursor, configs=[]))
+        fields = msgspec.to_builtins(
+            ConfigPage(
+                total=len(found), next=str(page[-1].key.config) if len(left) > size else "", configs=[]
+            )
+        )
         configs = (
             make_config_info(config.key.config, self._center.present_record(config.record, identity))
             for config in page
