@@ -248,8 +248,8 @@ async def _publish(
     check_text(content, "the new content")
     warn_of_edit(data_id, present.text, content, config_type)
     edit = Comparison(KeyedContent(content, config_type), KeyedContent(present.text, config_type))
-    for pair in edit.differences:
-        await warn_of_placeholders(api, data_id, format_name(step.part for step in pair.list_ancestry()[1:]))
+    changed = [format_name(step.part for step in pair.list_ancestry()[1:]) for pair in edit.differences]
+    await warn_of_placeholders(api, data_id, changed)
     if prints:
         sys.stdout.buffer.write(content)
         return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
@@ -96,24 +97,21 @@ async def fetch_matches(api: ApiClient, text: str, query: dict[str, str]) -> Con
         query = query | {"after": page.next}
 
 
-async def warn_of_placeholders(api: ApiClient, data_id: str, key: str) -> None:
-    """Name the other configurations in the namespace that refer to a key of ``data_id``."""
-    # Spring also resolves ${base-url} to baseUrl. With the "$", the search would find definitions as well.
-    spellings = {key.lower(), re.sub(r"(?<=[a-z\d])(?=[A-Z])|_", "-", key).lower()}
-    matches = []
+async def warn_of_placeholders(api: ApiClient, data_id: str, keys: list[str]) -> None:
+    """Name the other configurations in the namespace that refer to keys of ``data_id``."""
+    # Spring also resolves ${base-url} to baseUrl.
+    spellings = {key: {key.lower(), re.sub(r"(?<=[a-z\d])(?=[A-Z])|_", "-", key).lower()} for key in keys}
+    wanted, matches = " ".join(sorted(set().union(*spellings.values()))), []
+    query = {"namespace": api.scope["namespace"], "uses": "true"}
     try:
-        for text in ("{" + spelling + end for spelling in spellings for end in "}:"):
-            matches += (await fetch_matches(api, text, {"namespace": api.scope["namespace"]})).matches
+        for text in textwrap.wrap(wanted, MAX_TEXT_LENGTH, break_long_words=False, break_on_hyphens=False):
+            matches += (await fetch_matches(api, text, query)).matches
     except RefusedError as error:
-        click.echo(make_visible(f"Warning: cannot search for uses of {key}: {error.message}"), err=True)
-    # If the match is masked as a secret, the "$" is hidden too.
-    users = {
-        f"{match.group}/{match.data_id}"
-        for match in matches
-        if any(line.before.endswith("$") or not line.match.startswith("{") for line in match.lines)
-    }
-    if others := ", ".join(sorted(users - {f"{api.scope['group']}/{data_id}"})):
-        click.echo(make_visible(f"Warning: {key} is also used in {others}"), err=True)
+        click.echo(make_visible(f"Warning: cannot search for uses of the keys: {error.message}"), err=True)
+    for key, names in spellings.items():
+        users = {f"{m.group}/{m.data_id}" for m in matches if any(line.match in names for line in m.lines)}
+        if others := ", ".join(sorted(users - {f"{api.scope['group']}/{data_id}"})):
+            click.echo(make_visible(f"Warning: {key} is also used in {others}"), err=True)
 
 
 def _format_match(match: ConfigMatch, titles: Mapping[str, str]) -> Iterator[str]:

@@ -150,18 +150,16 @@ class ConfigCenter:
         self.key_indexes = KeyIndexCache()
         self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = [self.key_indexes.discard]
         self._readable_counts = ReadableCounts(self.catalog, self.access)
-        self._results: dict[object, list[StoredConfig]] = {}
         self._record_service = record_service
         self._wide_bytes = 0
         record_service.listeners.append(self._apply_records)
-        record_service.outdated_listeners.append(self._discard_outdated)
+        record_service.outdated_listeners.append(self.catalog.discard_outdated)
         record_service.reload_listeners.append(self._finish_reload)
         # Recheck all listeners after an outage, because clients may have subscribed with content that differs
         # from this replica's last known content.
         record_service.confirmation_listeners.append(self.subscriptions.notify_all_changes)
 
     def _apply_records(self, changes: Sequence[RecordChange]) -> None:
-        self._results = {}
         self.catalog.unreadable = find_unreadable_configs(self._record_service.unreadable_keys)
         permissions_differ = self.access.apply_changes(changes)
         self._notify_changes(self.catalog.apply_changes(changes))
@@ -182,10 +180,6 @@ class ConfigCenter:
         if self._wide_bytes > WIDE_BYTES_PER_TRIM:
             self._wide_bytes = 0
             trim_heap()
-
-    def _discard_outdated(self, deletions: Sequence[RecordChange]) -> None:
-        self._results = {}
-        self.catalog.discard_outdated(deletions)
 
     def _finish_reload(self) -> None:
         self._notify_changes(self.catalog.finish_reload())
@@ -292,9 +286,8 @@ class ConfigCenter:
         """Return the matching regular versions that the client can read, sorted by key."""
         if self.needs_confirmation:
             await self.confirm_current()
-        # All pages of a list share one result. If the cache is invalidated during the search, the stale result
-        # is discarded along with it.
-        results, query = self._results, (wanted, *self.access.list_grants(identity))
+        # If a record is committed during the search, the stale result is discarded along with this cache.
+        results, query = self.catalog.cached_lists, (wanted, *self.access.list_grants(identity))
         if (found := results.get(query)) is None:
             found = results[query] = await select_paced(
                 self.catalog.iter_configs(wanted.namespace),

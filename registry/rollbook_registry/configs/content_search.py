@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from rollbook.patterns import compile_wildcards
@@ -10,7 +11,7 @@ from rollbook_common.api.config_search import ConfigMatch, ConfigMatches
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
 from rollbook_common.program.pacing import Pacer
-from rollbook_registry.configs.core.key_and_text_search import SearchTerm
+from rollbook_registry.configs.core.key_and_text_search import SearchTerm, find_placeholders
 from rollbook_registry.configs.core.key_index import build_index
 from rollbook_registry.configs.core.search import make_name_pattern
 from rollbook_registry.configs.parse_and_diff_queue import MAX_SMALL_JOB_BYTES, RequestQueue, run_in_worker
@@ -37,20 +38,31 @@ class ContentSearch:
         self._queue = RequestQueue("searches")
 
     async def search(
-        self, viewer: ClientIdentity, text: str, scope: ConfigFilter, *, after: str, limit: int
+        self,
+        viewer: ClientIdentity,
+        text: str,
+        scope: ConfigFilter,
+        *,
+        after: str,
+        limit: int,
+        uses: bool = False,
     ) -> ConfigMatches:
-        """Return the page of results that follows the cursor ``after``.
+        """Return the page of results that follows the cursor ``after``. With ``uses``, find placeholders.
 
         Raises:
             Problem: 429 if too many searches are waiting, or 503 if configurations are unavailable.
         """
-        page, term = ConfigMatches(), SearchTerm(text)
+        page, term, keys = ConfigMatches(), SearchTerm(text), set(text.encode().lower().split())
         async with self._queue.take_turn():
             await self._center.confirm_current()
             deadline = time.monotonic() + PAGE_SECONDS
             async for cursor, is_named, config in self._iter_candidates(viewer, text, scope, after):
                 is_encrypted = bool(config.record.encrypted_data_key)
-                lines, is_complete = ([], True) if is_encrypted else await self._find_lines(term, config)
+                lines, is_complete = [], True
+                if uses and not is_encrypted:
+                    lines = await _run(config.content, partial(find_placeholders, config.content, keys))
+                elif not is_encrypted:
+                    lines, is_complete = await self._find_lines(term, config)
                 if not lines and not is_complete:
                     page.unparsed.append(str(config.key.config))
                 if lines or is_named:
@@ -61,8 +73,8 @@ class ContentSearch:
                         ConfigMatch(
                             **config.key.config._asdict(),
                             gray=config.key.gray,
-                            lines=lines[:MAX_LINES],
-                            has_more_lines=len(lines) > MAX_LINES,
+                            lines=lines if uses else lines[:MAX_LINES],
+                            has_more_lines=not uses and len(lines) > MAX_LINES,
                         )
                     )
                 page.unsearched += is_encrypted

@@ -120,6 +120,7 @@ class ConfigCatalog:
         unreadable: The configurations that exist but have a record that cannot be decoded.
         proposals: The metadata of the pending proposals.
         rollouts: The metadata of the regular versions that have an unfinished rollout.
+        cached_lists: Results that the pages of a list share until any record, such as a role, changes.
     """
 
     def __init__(self) -> None:
@@ -131,6 +132,7 @@ class ConfigCatalog:
         self.unreadable: frozenset[ConfigKey] = frozenset()
         self.proposals: dict[ConfigKey, ConfigRecord] = {}
         self.rollouts: dict[ConfigKey, ConfigRecord] = {}
+        self.cached_lists: dict[object, list[StoredConfig]] = {}
         self._reloading: set[ConfigKey] = set()
 
     def __len__(self) -> int:
@@ -141,6 +143,7 @@ class ConfigCatalog:
 
     def apply_changes(self, changes: Iterable[RecordChange]) -> list[ConfigKey]:
         """Apply committed records. Return the configurations in which a served version has changed."""
+        self.cached_lists = {}
         touched: dict[VersionKey, _Version] = {}
         for change in changes:
             size_before = self.stored_bytes

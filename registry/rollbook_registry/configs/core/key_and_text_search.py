@@ -13,7 +13,7 @@ from rollbook_common.configs.secret_masking import find_secrets, mask_spans
 from rollbook_registry.configs.core.key_index import PARSERS, unpack_index
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Container, Iterator
 
     from rollbook_common.configs.secret_masking import Span
     from rollbook_registry.configs.core.key_index import KeyIndex
@@ -24,6 +24,7 @@ _PASTED_KEY: Final = re.compile(
     r"(?P<value>\s*(?:=|:\s|:$).*)?)"
 )
 """Matches a key on its own, as a placeholder, as a command-line option, or together with a value."""
+_PLACEHOLDER: Final = re.compile(rb"\$\{([^$:}\\]++)[:}\\]")
 _ITEM_LABEL: Final = re.compile(r"\[(?:id|name)=[^\]]*\]")
 _COMPOUND_NAME: Final = re.compile(r"\w[._-]\w|[a-z][A-Z]")
 _VARIABLE_INDEX: Final = re.compile(r"_\d+(?=_|$)")
@@ -98,6 +99,17 @@ class SearchTerm:
                 if text[start] in "\"'":
                     start, end = start + 1, end - 1
                 yield len(text[:start].encode()), len(text[:end].encode())
+
+
+def find_placeholders(content: bytes, keys: Container[bytes]) -> list[MatchingLine]:
+    """Return one line for each of the lowercase keys that a placeholder refers to. It shows only the key."""
+    offsets = {
+        found[1]: found.start() for found in _PLACEHOLDER.finditer(content.lower()) if found[1] in keys
+    }
+    return [
+        MatchingLine(line=content.count(b"\n", 0, offset) + 1, before="", match=key.decode(), after="")
+        for key, offset in offsets.items()
+    ]
 
 
 def _make_excerpt(content: bytes, line: int, match: Span, secrets: list[Span]) -> MatchingLine:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import StoredConfig
 
 MAX_CACHE_BYTES: Final = 32 * 1024 * 1024
-"""Enough for 20,000 configurations of 2 KB, or for about 60 MB of larger ones."""
+"""Enough for 20,000 configurations of 2 KB."""
 _ENTRY_OVERHEAD: Final = 500
 _SIMPLE_KEY: Final = re.compile(r"[^\[<\n]+")
 _MAX_SIMPLE_NAME: Final = 200

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 from tests.support.console.config_reviews import start_with_team
 from tests.support.registry.logins import SECRET
 
+from rollbook_cli.configs import search
 from rollbook_cli.connection.api_client import ApiClient
 
 pytestmark = pytest.mark.slow
@@ -109,3 +112,13 @@ async def test_an_edit_names_the_configurations_that_use_the_key(run, registry, 
         await registry.request("PUT", f"/configs/{path}", data=content.encode())
     users = "DEFAULT_GROUP/relaxed.yaml, DEFAULT_GROUP/secret.yaml, G/exact.yaml"
     assert f"db.hostName is also used in {users}\n" in (await run("config", *command)).stderr
+
+
+async def test_the_uses_of_many_keys_are_found_in_a_few_searches(run, registry, monkeypatch):
+    keys = [f"db.someKey{number}" for number in range(50)]
+    for name, line in {"b.yaml": "{}: old\n", "c.yaml": "{}: new\n", "user.txt": "${{{}}} "}.items():
+        await registry.request("PUT", f"/configs/{name}", data="".join(map(line.format, keys)).encode())
+    monkeypatch.setattr(search, "fetch_matches", fetch := AsyncMock(wraps=search.fetch_matches))
+    result = await run("config", "promote", "b.yaml", "db", "--from-data-id", "c.yaml")
+    assert result.stderr.count("is also used in DEFAULT_GROUP/user.txt\n") == len(keys)
+    assert fetch.call_count == 3

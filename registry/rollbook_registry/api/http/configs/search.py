@@ -42,6 +42,9 @@ TEXT: Final = RouteParameter(
     default="",
     example="spring.redis.host",
 )
+USES: Final = parameters.make_boolean_parameter(
+    "uses", "Finds the placeholders that refer to any of the space-separated keys in `text`."
+)
 
 
 class ConfigSearchApi:
@@ -56,7 +59,7 @@ class ConfigSearchApi:
                 "/config-search",
                 operation_id="search_configs",
                 handler=self.search_configs,
-                parameters=(TEXT, parameters.NAMESPACE_FILTER, GROUP_PATTERN, AFTER),
+                parameters=(TEXT, parameters.NAMESPACE_FILTER, GROUP_PATTERN, USES, AFTER),
                 responses=(ResponseSpec(200, "One page of results.", type=ConfigMatches),),
                 extra_error_codes=("store_unavailable", "not_supported", "limit_reached"),
                 requires_read_access=True,
@@ -80,7 +83,9 @@ class ConfigSearchApi:
         scope = ConfigFilter(
             namespace=values[parameters.NAMESPACE_FILTER], group=values[GROUP_PATTERN] or WILDCARD
         )
-        page = await self._search.search(identity, text, scope, after=values[AFTER], limit=MATCHES_PER_PAGE)
+        page = await self._search.search(
+            identity, text, scope, after=values[AFTER], limit=MATCHES_PER_PAGE, uses=bool(values[USES])
+        )
         if not page.matches:
             self._center.access.check_reads_any(identity)
         if not page.next:
