@@ -92,7 +92,7 @@ class SearchTerm:
         names = index.names.split("\n")
         searched = index.names.replace(".", "").split("\n") if ignored else names
         for number in [number for number, name in enumerate(searched) if self._key in name]:
-            parent_length, start, end = index.places[3 * number : 3 * number + 3]
+            parent_length, start, end = (column[number] for column in index.places)
             # If a parent matches, it is reported instead of all the keys that it contains.
             if self._key not in names[number][:parent_length].replace(ignored, ""):
                 text = content.decode()

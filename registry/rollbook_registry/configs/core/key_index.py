@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import zlib
 from typing import TYPE_CHECKING, Final
 
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
 MAX_CACHE_BYTES: Final = 32 * 1024 * 1024
 """Enough for 20,000 configurations of 2 KB."""
 _ENTRY_OVERHEAD: Final = 500
-_SIMPLE_KEY: Final = re.compile(r"[^\[<\n]+")
 _MAX_SIMPLE_NAME: Final = 200
 
 PARSERS: Final = {name: name for name in KEYED_TYPES} | {"text": "yaml"}
@@ -34,15 +32,15 @@ class KeyIndex(msgspec.Struct, array_like=True, gc=False):
     """The keys of a configuration, as far as it can be parsed.
 
     Attributes:
-        names: The relaxed name of each key, with a line feed after it.
-        places: Three numbers for each key. The first is the length of its parent's name, which is 6 for a
-            key ``port`` that is nested under ``server``. The other two are the character offsets at which
-            the key itself starts and ends in the normalized text.
+        names: The relaxed name of each key, one on each line.
+        places: Three columns with a number for each key. The first is the length of its parent's name, which
+            is 6 for a key ``port`` that is nested under ``server``. The other two are the character offsets
+            at which the key itself starts and ends in the normalized text.
         secrets: The spans of the secrets, in bytes of the normalized text.
     """
 
     names: str
-    places: list[int]
+    places: list[tuple[int, ...]]
     secrets: list[tuple[int, int]]
     is_complete: bool
 
@@ -62,8 +60,8 @@ def build_index(content: bytes, config_type: str) -> bytes:
                 keys += _iter_keys(parsed.build_tree([document]), "", 0)
         except ContentError:
             is_complete = False
-    names = "".join(key[0] + "\n" for key in keys).encode(errors="replace").decode()
-    places = [number for key in keys for number in key[1:]]
+    names = "\n".join([key[0] for key in keys]).encode(errors="replace").decode()
+    places = list(zip(*keys, strict=True))[1:]
     index = KeyIndex(names, places, list(find_secrets(text.encode(), config_type)), is_complete)
     return zlib.compress(msgspec.msgpack.encode(index), level=1)
 
@@ -88,10 +86,11 @@ def _scan_simple_yaml(text: str) -> list[tuple[str, int, int, int]]:
             elif getattr(event, "anchor", None) or len(opened) > MAX_KEY_DEPTH:
                 return []
             elif is_mapping and name is None:
-                is_simple = kind is yaml.ScalarEvent and _SIMPLE_KEY.fullmatch(event.value)
+                key = event.value if kind is yaml.ScalarEvent else ""
+                is_simple = key and key != "<<" and "[" not in key and "\n" not in key
                 if not is_simple or len(parent) > _MAX_SIMPLE_NAME or len(keys) > MAX_VALUES:
                     return []
-                name = extend_name(parent, relax_name(event.value))
+                name = f"{parent}.{relax_name(key)}" if parent else relax_name(key)
                 keys.append((name, len(parent), event.start_mark.index, event.end_mark.index))
             else:
                 if kind is yaml.MappingStartEvent or kind is yaml.SequenceStartEvent:
