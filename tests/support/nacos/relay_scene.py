@@ -19,6 +19,7 @@ from rollbook_common.kubernetes.pod_report_format import (
     CREATED_KEY,
     RELAY_KEY,
     RELAY_UP,
+    STARTED_KEY,
     ReportedState,
     make_pod_report,
 )
@@ -100,7 +101,8 @@ class Scene:
         self, ip=POD_IP, uid=UID, age=0, relay=RELAY_UP, state=ReportedState.READY, **details
     ):
         report = make_pod_report(uid, ip, state)
-        metadata = report.metadata | {CREATED_KEY: str(int(time.time() - age)), RELAY_KEY: relay} | details
+        created = str(int(time.time() - age))
+        metadata = report.metadata | {CREATED_KEY: created, STARTED_KEY: created, RELAY_KEY: relay} | details
         self.operator.put(
             msgspec.structs.replace(report, metadata=metadata, kubernetes="shop", instance_id="orders-1")
         )
