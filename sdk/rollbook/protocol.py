@@ -290,6 +290,7 @@ class PodProblem(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     """A problem that occurred ``at`` a Unix time.
 
     It counts as a failure between ``fails_from`` and ``fails_until``, where 0 means that there is no bound.
+    For a crash, ``started_at`` is when the container that exited had started.
     """
 
     kind: str
@@ -297,6 +298,10 @@ class PodProblem(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     detail: str = ""
     fails_from: float = 0.0
     fails_until: float = 0.0
+    started_at: float = 0.0
+
+    def is_failure(self, now: float) -> bool:
+        return now >= self.fails_from and not 0 < self.fails_until <= now
 
 
 class PodDetails(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):

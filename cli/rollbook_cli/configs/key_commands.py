@@ -228,10 +228,24 @@ def describe_differences(comparison: Comparison, names: list[str]) -> Iterator[s
         yield make_visible("; ".join(part.strip() for part in line.splitlines()))
 
 
-def warn_of_edit(data_id: str, before: bytes, after: bytes, config_type: str) -> None:
+async def warn_of_edit(api: ApiClient, data_id: str, before: bytes, after: bytes, config_type: str) -> None:
     warn_of_syntax_error(data_id, after, config_type)
     for warning in list_override_warnings(before, after, config_type):
         click.echo(make_visible(f"Warning: {warning}"), err=True)
+    await warn_of_key_users(api, data_id, before, after, config_type)
+
+
+async def warn_of_key_users(
+    api: ApiClient, data_id: str, before: bytes, after: bytes, config_type: str
+) -> None:
+    if config_type not in KEYED_TYPES or not after:
+        return
+    try:
+        edit = Comparison(KeyedContent(after, config_type), KeyedContent(before, config_type))
+    except UnparsableError:
+        return  # The preview already says that it does not cover such content.
+    changed = [format_name(step.part for step in pair.list_ancestry()[1:]) for pair in edit.differences]
+    await warn_of_placeholders(api, data_id, changed)
 
 
 async def _publish(
@@ -246,10 +260,7 @@ async def _publish(
     note: str | None,
 ) -> None:
     check_text(content, "the new content")
-    warn_of_edit(data_id, present.text, content, config_type)
-    edit = Comparison(KeyedContent(content, config_type), KeyedContent(present.text, config_type))
-    changed = [format_name(step.part for step in pair.list_ancestry()[1:]) for pair in edit.differences]
-    await warn_of_placeholders(api, data_id, changed)
+    await warn_of_edit(api, data_id, present.text, content, config_type)
     if prints:
         sys.stdout.buffer.write(content)
         return

@@ -77,7 +77,9 @@ async def _warn_of_problems(api: ApiClient, proposal: ProposalInfo, content: byt
     if proposal.base_version != proposal.current_version:
         click.echo(f"Warning: {describe_outdated(proposal)}", err=True)
     present = await fetch_formal_text(api, proposal.data_id)
-    warn_of_edit(proposal.data_id, present.text, content, select_format(proposal.data_id, proposal.type))
+    await warn_of_edit(
+        api, proposal.data_id, present.text, content, select_format(proposal.data_id, proposal.type)
+    )
 
 
 async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: str) -> str:

@@ -140,6 +140,8 @@ async def format_suspects(api: ApiClient, found: Suspects, since: float) -> str:
     """Describe the suspects of a failure that began at ``since``, with their diffs and remedies."""
     if found.offline_instances:
         lines = ["No change explains why instances are offline."]
+    elif found.awaits_restart:
+        lines = ["The rollback has not been tried yet. Wait until a container has run with it for a minute."]
     elif found.main_suspect is None:
         lines = ["No change that you can read is a likely cause, so Rollbook cannot tell why it is failing."]
     elif found.is_ambiguous:
@@ -233,22 +235,19 @@ def _format_span(seconds: float) -> str:
 def _describe_remedy(suspect: Suspect) -> str:
     entry = suspect.change
     scope = ["--namespace", entry.namespace, "--group", entry.group]
+    label = "If you suspect it anyway" if suspect.is_cleared else "To roll back"
     if suspect.command:
-        return f"To roll back: {suspect.command}"
+        return f"{label}: {suspect.command}"
     if entry.gray != FORMAL:
         return f"To stop it: rollbook config gray stop {shlex.join([entry.name, entry.gray, *scope])}"
     if suspect.working_revision:
-        tool = (
-            f"{suspect.managed_by}, the last tool that deployed it"
-            if suspect.managed_by
-            else "your own tools"
-        )
-        return f"Restore revision {suspect.working_revision} of this workload with {tool}."
+        tool = f"{suspect.managed_by}, which has deployed it" if suspect.managed_by else "your own tools"
+        return f"Restore the earlier images and settings of this workload with {tool}."
     if suspect.managed_by and entry.kind == CONFIG:
         return f"Restore the content in {suspect.managed_by}, which manages it."
     if suspect.previous_version:
         arguments = shlex.join([entry.name, str(suspect.previous_version), *scope])
-        return f"To roll back: rollbook config rollback {arguments}"
+        return f"{label}: rollbook config rollback {arguments}"
     return "No earlier version is left to try."
 
 

@@ -146,7 +146,7 @@ class Suspect(msgspec.Struct, kw_only=True):
     `is_cleared` is true if a container of the service has started with the change and become ready, and null
     if that is unknown. `is_current` is false if another change has followed, and `is_undone` is true if the
     change was rolled back. `reached_healthy` is true if the change also reached a service that is still
-    healthy.
+    healthy. `awaits_restart` is true if only containers that started before the rollback have crashed.
     """
 
     change: TimelineEntry
@@ -161,6 +161,7 @@ class Suspect(msgspec.Struct, kw_only=True):
     working_images: tuple[str, ...] = ()
     worked_at: float = 0.0
     earlier_versions: list[EarlierVersion] = []
+    awaits_restart: bool = False
 
     @property
     def is_untested(self) -> bool:
@@ -197,10 +198,16 @@ class Suspects(msgspec.Struct, kw_only=True):
         )
         return None if self.offline_instances else next(leads, None)
 
+    @property
+    def awaits_restart(self) -> bool:
+        return any(each.awaits_restart for each in self.suspects)
+
     def needs_remedy(self, latest: Suspect) -> bool:
         """Whether to offer a rollback of one of the `latest_changes`, although the service is not failing."""
         if self.failure or latest.is_undone or latest.change.kind != CONFIG:
             return False
+        if latest.is_cleared and latest.change.restored_version:
+            return False  # The rollback has worked, even if an older container crashed after it.
         is_risky = latest.is_untested and not latest.change.restored_version
         return is_risky or self.instance_failed_at > latest.change.at
 

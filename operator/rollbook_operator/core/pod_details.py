@@ -160,7 +160,9 @@ def _find_problem(
     if has_lost_readiness(pod):
         due = max(changed_at + MAX_UNREADY_TIME, updated_at + MAX_WARM_UP)
         return PodProblem(kind=NOT_READY, at=changed_at, fails_from=due)
-    return _describe_slow_start(pod, statuses, created_at)
+    # A pod without a `startTime` gets here even if it has been ready, and was not failing back then.
+    problem = _describe_slow_start(pod, statuses, created_at)
+    return msgspec.structs.replace(problem, at=max(problem.at, changed_at))
 
 
 def _describe_slow_start(pod: _Object, statuses: list[_Object], created_at: float) -> PodProblem:
@@ -198,6 +200,7 @@ def _find_crash(status: _Object, updated_at: float) -> PodProblem | None:
         detail=f"exit code {ended.get('exitCode')}" if reason in {"Error", "Completed"} else reason,
         at=_parse_time(ended.get("finishedAt")),
         fails_until=restarted_at + RECOVERY_TIME if restarted_at else 0.0,
+        started_at=_parse_time(ended.get("startedAt")),
     )
 
 

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("rollbook.operator")
 
 MAX_CONCURRENT_LOOKUPS: Final = 4
+LOOKUP_INTERVAL: Final = 30.0
 
 
 class HealthReporter:
@@ -33,7 +34,8 @@ class HealthReporter:
 
     Pods do not show whether Helm or another tool deploys them, so this class reads the workload's metadata.
     It does so only for pods that are starting or failing, and in the background, so that no registration
-    waits for it. When the lookup finishes, the pod's report is sent again.
+    waits for it. When the lookup finishes, the pod's report is sent again. A workload can be paused or
+    taken over without any change to its pods, so the lookup is repeated while it is failing.
     """
 
     def __init__(self, cluster: ClusterReader, send: Callable[[dict[str, PodHealth | None]], None]) -> None:
@@ -42,6 +44,7 @@ class HealthReporter:
         self._reports: dict[str, PodHealth] = {}
         self._lookups: dict[tuple[str, str], tuple[asyncio.Task[None], set[str]]] = {}
         """The lookup that is in flight for each workload and revision, and the pods that wait for it."""
+        self._timer: asyncio.TimerHandle | None = None
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
         self._throttle = LogThrottle(time.monotonic)
 
@@ -57,10 +60,7 @@ class HealthReporter:
         if not (path := make_workload_path(details.namespace, details.workload)):
             return health
         if details.problem is not None and not health.terminating:
-            key = path, details.revision
-            if key not in self._lookups:
-                self._lookups[key] = asyncio.create_task(self._look_up(key)), set()
-            self._lookups[key][1].add(uid)
+            self._start_lookup((path, details.revision), uid)
         return self._set_manager(uid, Manager(UNKNOWN_MANAGER))
 
     def forget_pod(self, uid: str) -> None:
@@ -69,6 +69,27 @@ class HealthReporter:
     def cancel_lookups(self) -> None:
         for task, _ in self._lookups.values():
             task.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _start_lookup(self, key: tuple[str, str], uid: str) -> None:
+        if key not in self._lookups:
+            self._lookups[key] = asyncio.create_task(self._look_up(key)), set()
+        self._lookups[key][1].add(uid)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(LOOKUP_INTERVAL, self._repeat_lookups)
+
+    def _repeat_lookups(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(LOOKUP_INTERVAL, self._repeat_lookups)
+        now = time.time()
+        pods = {uid: e.details for uid, e in self._reports.items() if e.details and not e.terminating}
+        failing = {
+            (e.namespace, e.workload) for e in pods.values() if e.problem and e.problem.is_failure(now)
+        }
+        for uid, details in pods.items():
+            workload = details.namespace, details.workload
+            if workload in failing and (path := make_workload_path(*workload)):
+                self._start_lookup((path, details.revision), uid)
 
     async def _look_up(self, key: tuple[str, str]) -> None:
         try:

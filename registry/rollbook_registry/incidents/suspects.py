@@ -181,7 +181,11 @@ class SuspectFinder:
             affected = [each for each in evidence if each.is_failing] or evidence
             cleared_at = _find_cleared_at(affected) or _find_cleared_at(evidence)
             failures = self._list_failure_times(key, workloads)
-            times = FailureTimes(failure.since, service.latest, cleared_at, failures=failures)
+            trials = [e.tried_at for e in workloads.failing if key in e.services and e.tried_at is not None]
+            tried_at = max(trials, default=math.inf)
+            times = FailureTimes(
+                failure.since, service.latest, cleared_at, failures=failures, tried_at=tried_at
+            )
             suspects = list(_list_rollouts(key, times, workloads, evidence, failure.pods))
             if not affected or not all(each.never_ran for each in affected):
                 uids = {pod.uid for pod in failure.pods}
@@ -256,6 +260,7 @@ class SuspectFinder:
             is_undone=found.is_undone or (key.gray != FORMAL and current.is_deleted),
             managed_by=current.source,
             is_cleared=found.is_cleared,
+            awaits_restart=found.awaits_restart,
         )
 
     async def _mark_shared(self, suspects: list[Suspect], workloads: WorkloadReport) -> None:

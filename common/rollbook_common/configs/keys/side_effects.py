@@ -25,7 +25,10 @@ _MAX_DOCUMENTS: Final = 100
 _MAX_PLACEHOLDERS_PER_VALUE: Final = 100
 _PLACEHOLDER: Final = re.compile(r"\$\{([^\s${}:]{1,300})([:}])")
 _CANONICAL_NAME: Final = re.compile(r"(?:[a-z0-9.-]|\[[^\]]*+\])++")
-_USUALLY_EXTERNAL: Final = re.compile(r"[A-Z][A-Z0-9_]*|random\..+|spring\.application\.name")
+_USUALLY_EXTERNAL: Final = re.compile(
+    r"[A-Z][A-Z0-9_]*|(?:random|java|os|spring\.cloud\.client)\..+|user\.(?:home|dir|name)"
+    r"|spring\.(?:application\.name|profiles\.active)"
+)
 _SELECTS_PROFILES: Final = {("spring", "profiles", "active"), ("spring", "profiles", "default")}
 _UNCHECKED_SETTING: Final = re.compile(
     r"(?i)spring\.(?:profiles\.(?:group|include|(?:active|default)(?=\[1\]|=.*,))|config\.import"

@@ -54,6 +54,7 @@ class FailingWorkload(msgspec.Struct, frozen=True, kw_only=True):
     latest: float
     count: int
     pods: list[FailingPod]
+    tried_at: float | None = None
 
 
 class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):

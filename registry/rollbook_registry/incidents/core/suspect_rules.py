@@ -7,6 +7,7 @@ read only at startup, so a change that is known to be *untested* remains a suspe
 from __future__ import annotations
 
 import itertools
+import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.api.timeline import CONFIG, RESTARTED, ROLLOUT_UNDONE, SUSPECT_SECONDS, EarlierVersion
@@ -34,6 +35,7 @@ class FailureTimes(NamedTuple):
         cleared_at: The latest start of a container that then became ready, or 0 if that is unknown.
         window: The length of the period before the failure in which any change is a suspect.
         failures: The recent times at which an instance or a workload of the service began to fail.
+        tried_at: If containers are crashing, the latest start of one that then failed.
     """
 
     since: float
@@ -41,6 +43,7 @@ class FailureTimes(NamedTuple):
     cleared_at: float = 0.0
     window: float = SUSPECT_SECONDS
     failures: Sequence[float] = ()
+    tried_at: float = math.inf
 
     def covers(self, at: float, *, is_untested: bool) -> bool:
         return at <= self.latest and (is_untested or at >= self.since - self.window)
@@ -52,6 +55,7 @@ class SuspectVersion(NamedTuple):
     is_undone: bool
     roll_back_to: int
     earlier: list[EarlierVersion]
+    awaits_restart: bool = False
 
 
 def choose_version(
@@ -83,6 +87,12 @@ def choose_version(
         return None
     suspect, current = changes[0], versions[0]
     tried = _list_tried_content(versions, times)
+    if tried and current.changed_at > times.tried_at:
+        # The crash of a container that started before a rollback says nothing about the rollback.
+        undone = versions[1]
+        return SuspectVersion(
+            undone, is_cleared(undone), is_undone=True, roll_back_to=0, earlier=[], awaits_restart=True
+        )
     earlier, seen = [], {suspect.md5, current.md5}
     for successor, record in itertools.pairwise(versions):
         if record.version < suspect.version and not record.is_deleted and record.md5 not in seen:

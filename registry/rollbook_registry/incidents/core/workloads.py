@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
-from rollbook_common.api.failures import UNKNOWN_MANAGER, FailingPod
+from rollbook_common.api.failures import CRASHED, UNKNOWN_MANAGER, FailingPod
 from rollbook_common.api.timeline import (
     PODS_FAILING,
     RESTART_ANNOTATION,
@@ -271,11 +271,13 @@ class WorkloadTracker:
         else:
             since, workload.never_ran = min(times), never_ran
             self._events.append(_Event(since, PODS_FAILING, workload, workload.revisions[-1]))
+        trials = [_find_trial(d, p, now) for _, d, p in failing if p.kind == CRASHED or now < p.fails_from]
         workload.failed_pods = tuple(pod.uid for pod, *_ in failing[:MAX_LISTED_PODS])
         workload.failure = FailingWorkload(
             services=workload.services,
             since=since,
             latest=max(times),
+            tried_at=max(trials, default=None),
             count=len(failing),
             pods=[_describe_pod(*each) for each in failing[:MAX_LISTED_PODS]],
         )
@@ -349,10 +351,12 @@ def _list_differences(old: str, new: str) -> tuple[str, ...]:
 
 
 def _find_failure(details: PodDetails, now: float) -> PodProblem | None:
-    problem = details.problem
-    if problem is None or now < problem.fails_from or 0 < problem.fails_until <= now:
-        return None
-    return problem
+    return details.problem if details.problem and details.problem.is_failure(now) else None
+
+
+def _find_trial(details: PodDetails, problem: PodProblem, now: float) -> float:
+    """Return the start of the pod's latest container that has crashed or has had time to recover, or 0."""
+    return max(problem.started_at, details.started_at if now >= details.started_at + _PROBATION else 0.0)
 
 
 def _describe_pod(pod: PodHealth, details: PodDetails, problem: PodProblem) -> FailingPod:

@@ -136,6 +136,7 @@ async def test_only_a_placeholder_that_is_likely_to_fail_causes_an_alarm(run, na
         "${SERVER_PORT:8081}": None,
         "${DB_URL}": None,
         "${spring.application.name}": None,
+        "${spring.profiles.active}-${spring.cloud.client.ip-address}-${user.home}": None,
     }.items():
         stderr = (await edit(run, command, name, content, "server.port", value)).stderr
         assert alarm in stderr if alarm else "Spring cannot" not in stderr
@@ -278,3 +279,17 @@ async def test_a_rollout_rejects_only_broken_content(run, name, old, new, is_bro
     await run("put", name, "--type", "text", input=old)
     result = await run("rollout", name, "-", input=new, status=1)  # There are no clients to try it on.
     assert ("is not valid" in result.output) == is_broken
+
+
+async def test_proposals_and_replacements_name_the_configurations_that_use_a_key(run):
+    scope = ("-n", "test", "--group", "G")
+    await run("put", "a.yaml", *scope, input="host: old\nown: ${host}\n")
+    await run("put", "b.yaml", *scope, input="url: ${host}\n")
+    for name in ("plain.txt", "broken.yaml"):
+        await run("put", name, input="a: @old@")
+    for result in (
+        await run("propose", "a.yaml", *scope, input="host: new\nown: ${host}\n"),
+        await run("proposal", "show", "a.yaml", *scope),
+        await run("replace", "old", "new", "-A", "--dry-run"),
+    ):
+        assert "host is also used in G/b.yaml\n" in result.stderr

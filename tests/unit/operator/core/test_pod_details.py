@@ -153,3 +153,14 @@ def test_a_completed_init_container_and_a_restarted_sidecar_are_not_crashes():
         {"name": "rollbook-sidecar", "lastState": ended},
     ]
     assert read(pod).problem is None
+
+
+@pytest.mark.parametrize("has_start_time", [True, False])
+def test_a_loss_of_readiness_is_not_dated_to_the_start_of_the_container(has_start_time):
+    pod = make_pod("orders", state="starting", age=900)
+    if not has_start_time:
+        del pod["status"]["startTime"]
+    for condition in pod["status"]["conditions"]:
+        condition["lastTransitionTime"] = format_age(0)
+    details = read(pod)
+    assert details.problem.at >= details.started_at + 900

@@ -8,9 +8,11 @@ from types import SimpleNamespace
 import pytest
 from structlog.testing import capture_logs
 from tests.support.registry.workloads import make_pod
+from tests.support.timeouts import until
 
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator.core.pod_workloads import find_manager
+from rollbook_operator.pods import health_reporter
 from rollbook_operator.pods.health_reporter import HealthReporter
 
 
@@ -106,3 +108,21 @@ async def test_a_missing_permission_is_logged_once_and_a_deleted_workload_is_not
             reporter.describe_pod(make_pod(name, state="starting"), "prod")
         await asyncio.gather(*(task for task, _ in reporter._lookups.values()))
     assert [each["event"] for each in logs] == ["workload_not_read"] * warnings
+
+
+async def test_only_a_failing_workload_is_looked_up_again(monkeypatch):
+    monkeypatch.setattr(health_reporter, "LOOKUP_INTERVAL", 0.01)
+    paths, sent, metadata = [], {}, make_metadata(("kubectl-create", "Update"))
+
+    async def get_metadata(path):
+        paths.append(path.rpartition("/")[2])
+        return metadata
+
+    reporter = HealthReporter(SimpleNamespace(get_metadata=get_metadata), sent.update)
+    reporter.describe_pod(make_pod("mail", state="starting"), "prod")
+    uid = reporter.describe_pod(make_pod("orders", state="crashing"), "prod").uid
+    await until(lambda: uid in sent and sent[uid].details.can_undo)
+    metadata = add_writer("argocd-controller", {"f:metadata": {}})
+    await until(lambda: not sent[uid].details.can_undo)
+    reporter.cancel_lookups()
+    assert (sent[uid].details.managed_by, paths.count("mail")) == ("argocd-controller", 1)

@@ -220,10 +220,10 @@ async def test_a_configuration_stays_untested_after_the_rollout_is_undone(scene)
     ("manager", "remedy"),
     [
         ({}, "kubectl rollout undo deployment/orders"),
-        ({"managed_by": "helm"}, "Restore revision aaa of this workload with helm"),
-        ({"managed_by": "argocd-controller"}, "Restore revision aaa of this workload with argocd-controller"),
-        ({"managed_by": "unknown"}, "Restore revision aaa of this workload with your own tools"),
-        ({"can_undo": False}, "Restore revision aaa of this workload with your own tools"),
+        ({"managed_by": "helm"}, "settings of this workload with helm"),
+        ({"managed_by": "argocd-controller"}, "settings of this workload with argocd-controller"),
+        ({"managed_by": "unknown"}, "settings of this workload with your own tools"),
+        ({"can_undo": False}, "settings of this workload with your own tools"),
     ],
 )
 async def test_the_remedy_suits_the_tool_that_deploys_the_workload(scene, manager, remedy):
@@ -234,6 +234,7 @@ async def test_the_remedy_suits_the_tool_that_deploys_the_workload(scene, manage
     for text in (described, await scene.open()):
         assert ("rollout undo" in text) == (not manager)
         assert "helm rollback" not in text
+        assert "the last tool" not in text
         assert re.search(r"started successfully with \S*app:1\S* at ", text)
 
 
@@ -258,9 +259,41 @@ async def test_rollbacks_go_back_one_version_at_a_time(registry, monkeypatch):
         assert "Version 2 ran for 3 d" in await scene.open()
         await scene.publish("db: new", age=LATER * 5)
         assert "config rollback orders.yml 2" in described
-        described = await scene.describe()
-        assert re.search(r"only if the service still fails.*\n.*config rollback orders.yml 1", described)
+        await scene.run(state="crashing", number=1, age=LATER * 6)
+        assert "config rollback orders.yml 1" in await scene.describe()
         assert "orders.yml/history/1" in await scene.open()
+
+
+@pytest.mark.parametrize(
+    ("state", "started", "exited", "running", "is_tried"),
+    [
+        pytest.param("crashing", 260, 250, None, False, id="waiting-to-restart"),
+        pytest.param("crashing", 210, 197, None, False, id="older-container-exits"),
+        pytest.param("ready", 210, 197, 0, False, id="recovering"),
+        pytest.param("starting", None, None, 0, False, id="replaced"),
+        pytest.param("starting", 210, 197, 190, True, id="never-ready"),
+        pytest.param("crashing", 190, 180, None, True, id="newer-container-exits"),
+    ],
+)
+async def test_the_next_version_is_offered_only_after_the_rollback_has_failed(
+    scene, state, started, exited, running, is_tried
+):
+    async def report(state, started, exited, running=None):
+        pod = make_pod("orders", state=state, age=600 if running is None else running)
+        ended = {"exitCode": 1, "startedAt": format_age(started or 0), "finishedAt": format_age(exited or 0)}
+        pod["status"]["containerStatuses"][0]["lastState"] = {"terminated": ended} if exited else {}
+        await scene.report(pod)
+
+    await scene.publish("db: new", age=400)
+    await scene.publish("db: new\npool: 0", age=300)
+    await report("crashing", 600, 290)
+    await scene.publish("db: new", age=200)
+    await report(state, started, exited, running)
+    described, page = await scene.describe(), await scene.open()
+    assert ("config rollback orders.yml 1" in described) == ("orders.yml/history/1" in page) == is_tried
+    for text in (described, page, " ".join((await scene.run_cli("doctor")).split())):
+        assert ("has not been tried yet" in text) != is_tried
+        assert is_tried or "cannot tell" not in text
 
 
 async def test_a_rollback_is_offered_if_only_some_instances_fail(registry):
@@ -287,6 +320,8 @@ async def test_a_cleared_change_is_never_called_the_cause(scene):
     for text in (diagnosis, await scene.describe(), await scene.open(), await scene.open("/console")):
         assert "cannot tell" in text
         assert "does not see Secrets or ordinary ConfigMaps" in text
+    assert "If you suspect it anyway: rollbook config rollback" in await scene.describe()
+    assert "If you suspect it anyway" in await scene.open()
 
 
 async def test_a_service_whose_instances_are_offline_is_brought_online(scene):

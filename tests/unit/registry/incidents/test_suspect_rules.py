@@ -6,6 +6,7 @@ import math
 
 import pytest
 
+from rollbook_common.api.timeline import Suspect, Suspects, TimelineEntry
 from rollbook_registry.configs.core.records import Annotation, ConfigRecord
 from rollbook_registry.incidents.core.suspect_rules import FailureTimes, choose_version
 
@@ -59,3 +60,14 @@ def test_the_suspect_and_its_rollback(times, changes, expected):
     ]
     found = choose_version(versions[::-1], times, (0, math.inf), lambda record: record.md5 == "broken")
     assert (found and (found.record.version, "undone" if found.is_undone else found.roll_back_to)) == expected
+
+
+@pytest.mark.parametrize("is_cleared", [True, False])
+def test_a_rollback_that_has_worked_needs_no_remedy(is_cleared):
+    change = TimelineEntry(
+        at=NOW, kind="config", namespace="n", group="g", name="a", action="rolled_back", restored_version=2
+    )
+    latest = Suspect(
+        change=change, previous_version=1, is_current=True, is_undone=False, is_cleared=is_cleared
+    )
+    assert Suspects(instance_failed_at=NOW + 3).needs_remedy(latest) != is_cleared

@@ -86,6 +86,8 @@ async def _fetch_leads(api: ApiClient, failure: Failure) -> str:
         change = suspect.change
         name = f"a rollout of {change.workload}" if change.workload else f"a change to {change.name}"
         return f"{text}; the main suspect is {name}, but Rollbook does not see Secrets or ordinary ConfigMaps"
+    if found.awaits_restart:
+        return f"{text}; the rollback has not been tried yet"
     return f"{text}; Rollbook cannot tell why, and does not see Secrets or ordinary ConfigMaps"
 
 
