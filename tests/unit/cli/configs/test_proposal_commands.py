@@ -70,7 +70,8 @@ async def test_reviewers_are_warned_of_syntax_errors_and_newer_versions(run):
     assert "Warning" in (await run("ann", "config propose app.yaml", "a: [")).stderr
     await run("root", "config put app.yaml", "a: 4\n")
     warnings = (await run("root", "config proposal show app.yaml")).stderr
-    assert warnings.count("Warning") == 2
+    assert warnings.count("Warning") == 3
+    assert "content that it cannot parse" in warnings
     assert "may undo those changes" in warnings
     await run("root", "config proposal reject app.yaml")
     assert "no pending proposal" in (await run("ann", "config proposal show app.yaml", status=1)).stderr
