@@ -20,7 +20,7 @@ from rollbook_cli.configs.content import (
     read_string_argument,
     write_config,
 )
-from rollbook_cli.configs.key_commands import dry_run_option, warn_of_key_users
+from rollbook_cli.configs.key_commands import dry_run_option
 from rollbook_cli.configs.search import MAX_TEXT_LENGTH, fetch_matches
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.namespace_titles import fetch_titles, format_namespace
@@ -95,9 +95,9 @@ async def replace_in_configs(
         if present.encrypted_data_key or not replacement.occurs_in(present.text):
             continue
         found.append(key)
-        config_type = select_format(key.data_id, present.type)
-        content, has_warning = _preview(name, replacement, present.text, config_type)
-        await warn_of_key_users(api.for_scope(**details), key.data_id, present.text, content, config_type)
+        content, has_warning = _preview(
+            name, replacement, present.text, select_format(key.data_id, present.type)
+        )
         is_unsafe |= has_warning
         is_refused |= not content
         write = partial(

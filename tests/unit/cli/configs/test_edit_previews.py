@@ -281,15 +281,12 @@ async def test_a_rollout_rejects_only_broken_content(run, name, old, new, is_bro
     assert ("is not valid" in result.output) == is_broken
 
 
-async def test_proposals_and_replacements_name_the_configurations_that_use_a_key(run):
+async def test_proposals_name_the_configurations_that_use_a_key(run):
     scope = ("-n", "test", "--group", "G")
     await run("put", "a.yaml", *scope, input="host: old\nown: ${host}\n")
     await run("put", "b.yaml", *scope, input="url: ${host}\n")
-    for name in ("plain.txt", "broken.yaml"):
-        await run("put", name, input="a: @old@")
     for result in (
         await run("propose", "a.yaml", *scope, input="host: new\nown: ${host}\n"),
         await run("proposal", "show", "a.yaml", *scope),
-        await run("replace", "old", "new", "-A", "--dry-run"),
     ):
         assert "host is also used in G/b.yaml\n" in result.stderr
