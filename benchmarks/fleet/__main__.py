@@ -148,7 +148,7 @@ def _run_deployments(application: str, pods: int, given: argparse.Namespace) -> 
             is_met = _print_verdicts(
                 setup, deployment.compare_with_targets(medians[setup], medians["r-nacos"])
             )
-            # Only the relay setup must meet them, because r-nacos runs without tokens or an operator.
+            # Only the relay setup must meet the targets, because r-nacos runs without tokens or an operator.
             has_passed &= is_met or setup != "relay" or given.quick
     return has_passed
 
@@ -165,7 +165,7 @@ def _run_publishes(pods: int, given: argparse.Namespace) -> bool:
     for setup in medians:
         if setup != "r-nacos":
             is_met = _print_verdicts(setup, publish.judge(setup, medians))
-            # Only the direct setup must meet them, because its clients are the same as those of r-nacos.
+            # Only the direct setup must meet the targets, because it uses the same clients as r-nacos.
             has_passed &= is_met or setup != "direct" or given.quick
     return has_passed
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 SIZES: Final = {"small": 50_000, "large": 500_000}
 LISTENERS: Final = 20
 QUIET_SECONDS: Final = 1.0
-"""A publish is measured for this long after its delivery, to include any repeated notifications."""
+"""How long to keep measuring after a delivery, so that the result includes repeated notifications."""
 
 R_NACOS_START_SECONDS: Final = 8.0
 """r-nacos can lose a configuration that is published immediately after its first start."""
@@ -73,7 +73,7 @@ class _Failure(Exception):  # noqa: N818  # it is a result of the round
 
 
 class _Round:
-    """Publishes configurations to one server, and knows the hashes of the content that clients must have."""
+    """Publishes configurations to one server, and tracks the hashes of the content that clients must have."""
 
     def __init__(self, installation: Installation, pods: int, patience: float) -> None:
         self._installation, self._server = installation, installation.server

@@ -137,7 +137,7 @@ def _is_user_managed(record: Record) -> bool:
 
 
 def _find_invalid(records: list[Record]) -> Iterator[str]:
-    """Describe the stored records that violate the current rules, so that no manifest can express them."""
+    """Describe the stored records that no manifest can express because they violate the current rules."""
     for record in records:
         try:
             check_record(record)

@@ -86,7 +86,7 @@ async def fetch_outages(api: ApiClient, namespace: str = "") -> Outages:
     try:
         return await fetch(api)
     except click.ClickException as error:
-        # A missing route means that the server is a sidecar that no response has identified yet.
+        # If the route is missing, the server is a sidecar, although no earlier response has shown that.
         if not isinstance(error, RefusedError) or error.code not in {"not_found", "method_not_allowed"}:
             click.echo(f"Warning: cannot check which services are down: {error.message}", err=True)
         return {}

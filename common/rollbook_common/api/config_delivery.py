@@ -52,7 +52,8 @@ class ConfigMismatches(msgspec.Struct, frozen=True, kw_only=True):
     """Up to 100 mismatches.
 
     `missing` lists watched configurations that do not exist, including those whose data ID is in use
-    elsewhere. The `silent_replicas` did not respond or have too many such watches to check.
+    elsewhere. `silent_replicas` lists the replicas that did not respond or have too many such watches to
+    check.
     """
 
     mismatches: list[ConfigMismatch] = []

@@ -139,9 +139,9 @@ class Suspect(msgspec.Struct, kw_only=True):
 
     For a configuration, `previous_version` is the next of the `earlier_versions` to try, or 0 if none is
     left. If `managed_by` names a ConfigMap or a bridge, the content must be restored there. For a rollout,
-    `working_revision` is the hash of the last revision that became ready, with `working_images`, at
-    `worked_at`. `command` returns to it, unless another tool, which `managed_by` names, may control the
-    workload.
+    `working_revision` is the hash of the last revision that became ready. It ran `working_images` and was
+    known to work at `worked_at`. `command` restores that revision. If another tool may control the workload,
+    there is no command, and `managed_by` names the tool.
 
     `is_cleared` is true if a container of the service has started with the change and become ready, and null
     if that is unknown. `is_current` is false if another change has followed, and `is_undone` is true if the
@@ -192,7 +192,10 @@ class Suspects(msgspec.Struct, kw_only=True):
 
     @property
     def main_suspect(self) -> Suspect | None:
-        """The most likely change that has not been cleared. A plain restart only exposes another change."""
+        """The most likely cause among the changes that have been neither cleared nor undone.
+
+        A plain restart is never the main suspect, because it only exposes another change.
+        """
         leads = (
             s for s in self.suspects if not (s.is_cleared or s.is_undone or s.change.action == RESTARTED)
         )

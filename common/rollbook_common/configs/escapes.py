@@ -16,7 +16,7 @@ def find_escaped(content: bytes, text: bytes, *, ignore_case: bool = False) -> t
     """Return the start and end of the first occurrence of ``text`` that has an escaped character."""
     if b"\\" not in content and b"&" not in content and b"''" not in content:
         return None
-    # Java escapes every Chinese character, and decoding them all is slow.
+    # Java escapes every Chinese character in a properties file, and decoding all of them is slow.
     pattern = _ASCII_ESCAPE if text.isascii() else _ANY_ESCAPE
     content = content.replace(text, b"\0" * len(text))  # Hide the literal occurrences.
     decoded = pattern.sub(_decode, content)

@@ -84,12 +84,13 @@ def iter_zip_files(file: BinaryIO, limits: ArchiveLimits) -> Iterator[SourceFile
 
 
 def _decode_names(entries: list[zipfile.ZipInfo]) -> tuple[dict[zipfile.ZipInfo, str], str]:
-    """Return the names that do not declare their encoding, and a note on how they were read.
+    """Decode the names that do not declare their encoding, and return them with a note for the user.
 
     macOS and Linux write UTF-8 without declaring it, and Chinese Windows writes GBK. ``zipfile`` reads both
-    as code page 437. The result is a guess, so the note shows an example.
+    as code page 437. The encoding has to be guessed, so the note shows an example of the result.
     """
-    # Unlike ``filename``, ``orig_filename`` is unmodified on Windows, where GBK can contain a backslash.
+    # On Windows, ``zipfile`` replaces backslashes in ``filename``. A GBK character can contain the same byte
+    # as a backslash, so use ``orig_filename``.
     raw_names = {
         entry: entry.orig_filename.encode("cp437")
         for entry in entries
@@ -99,7 +100,8 @@ def _decode_names(entries: list[zipfile.ZipInfo]) -> tuple[dict[zipfile.ZipInfo,
         return {}, ""
     import charset_normalizer  # noqa: PLC0415  # rarely needed
 
-    # A few short names in GBK, such as 系统, are also valid UTF-8. Windows tools always declare UTF-8.
+    # A few short names in GBK, such as 系统, are also valid UTF-8. Windows tools always declare UTF-8
+    # when they use it, so an undeclared name from Windows is read as GBK.
     is_from_windows = all(entry.create_system == _WINDOWS for entry in raw_names)
     encodings = ["gb18030"] if is_from_windows else list(_NAME_ENCODINGS)
     best = charset_normalizer.from_bytes(b"\n".join(raw_names.values()), cp_isolation=encodings).best()

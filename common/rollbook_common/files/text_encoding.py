@@ -59,8 +59,9 @@ def explain_decoding_error(encoding: str, *, line: int) -> str:
 def convert_to_utf8(data: bytes, *, is_exported: bool = False) -> bytes:
     """Convert configuration content from UTF-16, or raise ``ValueError`` as `decode_text` does.
 
-    Other content is returned unchanged, because a UTF-8 byte order mark is part of it, and the validation of
-    content reports invalid UTF-8. An export contains what a server stored, which can include NUL characters.
+    Other content is returned unchanged. A UTF-8 byte order mark is part of the content, and invalid UTF-8 is
+    reported when the content is validated. An export contains what a server stored, which can include NUL
+    characters.
     """
     text, encoding = webencodings.decode(data, "utf-8", "replace")
     if encoding.name != "utf-8":

@@ -82,7 +82,10 @@ _REPLACED_VARIABLES: Final = {
     "REAP_SHARE": "MAX_REMOVAL_SHARE",
     "SLOW_STEP": "SLOW_CALLBACK",
 }
-"""Names that are rejected like typos, although they are not similar enough to the settings that they mean."""
+"""Maps wrong names to the settings that they refer to.
+
+These names are rejected like typos, although they are too different to be detected by similarity.
+"""
 
 _SERVICE_LINK_URL: Final = re.compile(r"(?:tcp|udp|sctp)://\S+")
 _SERVICE_LINK_PATTERNS: Final = (

@@ -252,7 +252,8 @@ class ConfigCenter:
             and len(config.content) > LARGE_CONTENT_BYTES
             and config.record.md5 != known_md5
         ):
-            # A turn ends before the response is sent, so a stalled client cannot delay the others.
+            # The reader's turn ends before the response is sent, so a stalled client cannot delay other
+            # readers.
             async with self._large_reads:
                 await asyncio.sleep(0)
             config = self._find_readable(key, client, identity)  # The version or a role may have changed.

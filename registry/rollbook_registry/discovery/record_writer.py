@@ -132,7 +132,7 @@ class RecordWriter:
     # --- persistent instances --------------------------------------------------------------------------
 
     async def catch_up(self) -> None:
-        """Wait for the other replicas' records, so that a deregistration finds an instance that is new."""
+        """Wait for the other replicas' records, so that a deregistration finds a newly created instance."""
         await self._record_service.catch_up()
 
     def find_persistent_instance(self, ref: EntryRef) -> PersistentInstance | None:

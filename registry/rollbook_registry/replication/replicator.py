@@ -450,7 +450,7 @@ class Replication:
             await wait_for_event(self._message_received, self._config.ping_interval)
 
     async def exchange_writes(self) -> None:
-        """Wait until this replica has the earlier writes of its peers, and they have its earlier writes.
+        """Wait until this replica and its peers have received each other's earlier writes.
 
         A replica sends its pending writes before any query or response, and a connection delivers messages in
         order. One round trip of any query is therefore enough, and this uses the cheapest one. A peer that

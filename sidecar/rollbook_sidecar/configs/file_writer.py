@@ -51,7 +51,7 @@ WAITING_FILE: Final = "..waiting"
 RELOAD_FILE: Final = "..reload"
 
 _GENERATION_NAME: Final = re.compile(r"\.\.([0-9a-f]{16}|[0-9_]{19}\.[0-9]+)")
-"""Also matches hexadecimal names, which are no longer written but can exist in a stored directory."""
+"""Also matches hexadecimal names, because an existing directory can contain them."""
 
 
 class ForeignFileError(OSError):

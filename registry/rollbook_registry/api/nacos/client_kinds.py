@@ -1,4 +1,4 @@
-"""What each kind of Nacos client needs so that it never keeps a wrong instance list."""
+"""Describes what each kind of Nacos client needs so that it never keeps a wrong instance list."""
 
 from __future__ import annotations
 

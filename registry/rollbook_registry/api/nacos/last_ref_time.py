@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
 
 MAX_AGE_MILLIS: Final = 1000
-"""A younger timestamp is not renewed, so that a wave of subscriptions still shares its encoded lists."""
+"""The age above which a timestamp is renewed. Until then, new subscriptions can share encoded lists."""
 
 
 class _RefTime(msgspec.Struct, frozen=True, gc=False):

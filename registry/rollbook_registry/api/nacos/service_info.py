@@ -53,7 +53,7 @@ CACHE_MILLIS: Final = 10_000
 """How often Nacos 1.x clients poll for an instance list, in milliseconds."""
 
 _PLACEHOLDER_KEYS: Final = ("kind", "version")
-"""The metadata that a placeholder keeps, without which Kratos would discard it and keep its old list.
+"""The metadata keys that a placeholder keeps. Without them, Kratos would ignore it and keep its old list.
 
 Other keys can contain the real port, which dubbo-go and go-zero would then dial on the loopback address.
 """
@@ -217,7 +217,8 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     ) -> Generator[bytes, None, tuple[list[Instance], bool]]:
         """Select a list, yielding an empty part wherever the caller can pause.
 
-        Lists are cached by version, so the service's version must change with everything that this reads.
+        Lists are cached by version, so the service's version must change whenever any data that this method
+        reads changes.
         """
         service_names.check_cluster_filter(query.clusters)  # Reject a bad filter even if the list is empty.
         service = self._registry.catalog.get_service(key)

@@ -78,7 +78,10 @@ _decode_ack_packet: Final = msgspec.json.Decoder(_AckPacket).decode
 
 
 class UdpQuery(NamedTuple):
-    """Identifies the subscribers that share a packet. A machine is set if it can have private instances."""
+    """Identifies the subscribers that share a packet.
+
+    ``machine`` is set only if the subscribers' machine can have private instances.
+    """
 
     query: ServiceInfoQuery
     machine: Machine | None = None

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.audit import AuditedRequest
 
 ROUTINE_ACTIONS: Final = frozenset({"instance.register", "instance.remove"})
-"""Audited only if they are denied, write a durable record, or remove another client's instance."""
+"""Actions that are not normally audited.
+
+They are audited only if they are denied, write a durable record, or remove another client's instance.
+"""
 
 
 def format_target(names: Mapping[str, str]) -> str:

@@ -26,7 +26,10 @@ from rollbook_registry.storage.core.record_kind import RecordKind
 MAX_LISTED_SESSIONS: Final = 100
 
 CLOCK_MARGIN: Final = 60.0
-"""Seconds by which a cutoff lies in the future, to cover unrecorded logins on a replica with a fast clock."""
+"""How far a cutoff is set in the future, in seconds.
+
+The margin covers unrecorded logins on a replica whose clock is ahead.
+"""
 
 _TIME_DIGITS: Final = 12
 

@@ -27,8 +27,8 @@ def get_current_version(catalog: ConfigCatalog, key: ConfigKey) -> int:
 def find_base_version(catalog: ConfigCatalog, key: ConfigKey, draft: ConfigRecord) -> int:
     """Return the number of a draft's base, or 0 if it was made when there was no regular version.
 
-    If the draft would undo nothing, for example because only the description has changed since it was made,
-    the current version counts as its base.
+    If publishing the draft would not undo any change, for example because only the description has changed
+    since it was made, the current version counts as its base.
     """
     formal = dict(catalog.list_records(key)).get(FORMAL)
     if formal is None:

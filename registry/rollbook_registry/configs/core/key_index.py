@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import StoredConfig
 
 MAX_CACHE_BYTES: Final = 32 * 1024 * 1024
-"""Enough for 20,000 configurations of 2 KB."""
+"""This limit is enough for 20,000 configurations of 2 KB each."""
 _ENTRY_OVERHEAD: Final = 500
 _MAX_SIMPLE_NAME: Final = 200
 

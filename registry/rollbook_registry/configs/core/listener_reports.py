@@ -88,7 +88,7 @@ class ListeningReport(msgspec.Struct, frozen=True, kw_only=True):
     ``disconnects`` is the result of `Disconnects.find_times`.
     ``readers`` are the pods that have read the configuration, whether or not they are watching it.
 
-    Defaults are sent too, because the previous version takes a missing ``disconnects`` to mean unknown.
+    Default values are also sent, because the previous release treats a missing ``disconnects`` as unknown.
     """
 
     counts: list[TextCount] = []

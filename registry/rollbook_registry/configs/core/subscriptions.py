@@ -158,7 +158,8 @@ class ConfigSubscriptions:
             while self._pending and left > 0:
                 key, listeners = next(iter(self._pending.items()))
                 while listeners and left > 0:
-                    # Large content makes a step shorter, because a session receives it right away.
+                    # A session receives the content immediately, so notify fewer listeners in each step if
+                    # the content is large.
                     left -= 1 + self._notify_listener(listeners.popleft(), key) // BYTES_PER_STEP
                 if not listeners:
                     self._end_round(key)

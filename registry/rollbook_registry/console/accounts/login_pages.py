@@ -119,7 +119,7 @@ class LoginPages:
         return response
 
     async def show_logged_in(self, request: PageRequest) -> web.Response:
-        """End a login that was opened in a new tab to preserve a draft."""
+        """Confirm a login that the viewer completed in a new tab in order to preserve a draft."""
         if request.viewer.role is Role.ANONYMOUS:
             raise web.HTTPSeeOther(make_login_url(request.http.path))
         return self._renderer.render_page("logged_in.html", None, viewer=request.viewer, path=LOGIN_PATH)

@@ -404,7 +404,7 @@ class ConfigEditor:
     async def _submit(
         self, request: PageRequest, values: FormValues, draft: Draft, share: ClientShare | None
     ) -> web.Response:
-        """Write a draft that is reviewed and up to date. Otherwise, bring it up to date and review it."""
+        """Write a draft if it is reviewed and up to date. Otherwise, update it and show it for review."""
         key = draft.target.config
         proposes = values.get_text("step") == PROPOSE_STEP and draft.can_be_proposed
         publishes = values.get_text("step") == PUBLISH_STEP

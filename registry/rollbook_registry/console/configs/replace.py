@@ -185,7 +185,8 @@ def _make_undo_url(outcomes: Sequence[Outcome]) -> str:
     written = [(outcome.key, outcome.written) for outcome in outcomes if outcome.written is not None]
     if not written:
         return ""
-    # The period keeps the author's other changes out of the undo, even if the timeline groups them together.
+    # Limit the undo to the period of this replacement. Otherwise, it would include other changes by the same
+    # author that the timeline groups with it.
     times = [record.changed_at for _, record in written]
     since, until = min(times), math.nextafter(max(times), math.inf)
     key, record = written[-1]

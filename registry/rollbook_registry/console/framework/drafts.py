@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
 
 _MAX_FIELDS: Final = 10_000
-"""More than any form has. The form's own limits apply when the draft is submitted again."""
+"""This limit is higher than any form needs. The form's own limits apply when the draft is resubmitted."""
 
 _PASSWORD_FIELDS: Final = ("password", "confirmation")
 """The names of all password inputs. A request does not state the types of its fields."""
@@ -116,8 +116,9 @@ async def _read_any_form(request: web.Request) -> dict[str, str | bytes]:
 def _comes_from_own_page(request: web.Request) -> bool:
     """Return whether a browser has submitted one of the console's own forms.
 
-    Another site's request also lacks the session cookie, and the middleware lets it pass if it arrives
-    through a gateway. Returning its fields with a valid token would invite the viewer to complete a forgery.
+    A cross-site request has no session cookie, just like a request from an expired session, and the
+    middleware accepts it if it arrives through a gateway. Returning its fields with a valid token would
+    invite the viewer to complete the forged request.
     """
     if "text/html" not in request.headers.get("Accept", ""):
         return False

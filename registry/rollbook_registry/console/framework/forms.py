@@ -120,7 +120,7 @@ class FormValues:
         return re.sub(r"\r\n?", "\n", self.get_raw(field.name)).replace("\0", "\N{REPLACEMENT CHARACTER}")
 
     def restore_unedited(self, fields: Sequence[FormField]) -> FormValues:
-        """Return values in which each field that the viewer left alone reads exactly as it is stored."""
+        """Return the values, with each unedited field restored to its exact stored value."""
         stored = FormValues.from_fields(fields)
         unedited = {f.name: f.value for f in fields if self.format_field(f) == stored.format_field(f)}
         return FormValues({**self._values, **unedited}, unedited)

@@ -19,7 +19,7 @@ ACCESS_ATTRIBUTES: Final[ContextVar[Mapping[str, str]]] = ContextVar("access_att
 
 
 def list_access(context: ConsoleContext, viewer: ClientIdentity) -> frozenset[str]:
-    """Return a digest of the viewer's account and of each permission, or nothing if it has been revoked."""
+    """Return digests of the viewer's account and permissions, or an empty set if access has been revoked."""
     if context.long_polls.revocations.is_revoked(viewer):
         return frozenset()
     facts = [] if viewer.role in ANONYMOUS_ROLES else [f"{viewer.role.value} {viewer.name}"]

@@ -3,7 +3,8 @@
 Every rendered form has its own token, so two requests with the same URL and fields are one submission. A
 handler reads its form only after it has checked permissions and waited for its turn, which bounds memory. A
 repetition is therefore detected when the handler checks the token, and `Submissions.run_once` takes over from
-there. aiohttp does not cancel a handler when the browser abandons its request, so the first one completes.
+there. aiohttp does not cancel a handler when the browser abandons its request, so the first submission always
+runs to completion.
 
 Results are kept in memory, so a repetition that reaches another replica runs again.
 """
@@ -53,7 +54,10 @@ class Submissions:
         """The size and the expiry timer of each complete result, oldest first."""
 
     def claim(self, request: web.Request, *, is_own: bool) -> None:
-        """Interrupt the handler if this is a repetition. ``is_own`` means that a cookie matches the token."""
+        """Interrupt the handler if the request repeats an earlier submission.
+
+        ``is_own`` is true if the form's token matches one of the request's cookies.
+        """
         digest = hashlib.sha256(request.raw_path.encode(errors="replace"))
         for name, value in get_submitted_fields(request).items():
             digest.update(f"{name!r} {len(value)} ".encode())

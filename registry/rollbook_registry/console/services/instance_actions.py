@@ -325,8 +325,9 @@ class InstanceActions:
                 "checks will stop. Clients are notified immediately.",
                 service=service.name,
             )
-            # The API keeps the override, so that an instance stays offline if a program recreates it.
-            # Do the same for an instance of a custom resource, which the operator is about to recreate.
+            # The API keeps the override when it deletes an instance, so that the instance stays offline if a
+            # program recreates it. The console also keeps the override if a custom resource manages the
+            # instance, because the operator is about to recreate it.
             is_managed = RESOURCE_METADATA_KEY in record.entry.metadata
             if override is not None and (
                 is_managed or find_refusal(lambda: self._check_can_delete_override(request.viewer, ref))

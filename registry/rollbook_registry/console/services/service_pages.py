@@ -256,7 +256,7 @@ class ServicePages:
         if view.shares.subsets:
             steps = check_dubbo_split(self._registry.catalog, key, request.can_read, time.time())
             view = view._replace(dubbo=await run_paced(steps))
-        # A live update would take an error status for a lost connection.
+        # A live update would mistake an error status for a lost connection.
         is_rejected = view.wanted.problem is not None and REFRESH_HEADER not in request.http.headers
         status = web.HTTPBadRequest.status_code if is_rejected else web.HTTPOk.status_code
         return self._renderer.render_page(

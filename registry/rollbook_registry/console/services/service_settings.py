@@ -286,7 +286,8 @@ class SettingsActions:
         def make_call(values: FormValues) -> ApiCall:
             changed = msgspec.to_builtins(replace_split(settings, _read_split(values)))
             changed.pop("made_by", None)
-            # Write even empty settings, because they are what keeps a service that has no instances.
+            # Write the settings even if they are empty. Otherwise, a service without instances would not
+            # exist.
             return make_service_call("set_settings", service, changed).if_unchanged(stored)
 
         return Action(

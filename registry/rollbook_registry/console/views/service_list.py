@@ -148,7 +148,7 @@ def find_services(
             found.append(service)
         yield
     found = yield from sort_in_steps(found, _SORT_KEYS[query.sort])
-    # Whatever the order, neither an exact match nor an outage may be buried on a later page.
+    # Put exact matches and outages first in every sort order, so that they do not end up on a later page.
     if query.text or down:
         found.sort(key=lambda s: (s.key.name.lower() != query.text.lower(), s.key not in down))
     return found

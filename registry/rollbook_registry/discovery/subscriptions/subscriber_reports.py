@@ -66,7 +66,7 @@ class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True):
     the services that account for the most subscribers. ``split_callers`` is a truncated list of the
     ``split_caller_count`` subscribers that are not known to follow traffic splits.
 
-    Defaults are sent too, because the previous version takes a missing count to mean unknown.
+    Default values are also sent, because the previous release treats a missing count as unknown.
     """
 
     total: int = 0

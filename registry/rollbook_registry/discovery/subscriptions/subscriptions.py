@@ -45,7 +45,7 @@ keeps serving for 6 seconds after it was taken out of service.
 """
 
 RESPONSE_DELAY: Final = 1.0
-"""Seconds in which a client is assumed to have processed the response to its subscription."""
+"""How long a client is assumed to need to process the response to its subscription, in seconds."""
 
 
 class UdpSource(NamedTuple):
@@ -188,7 +188,7 @@ class Subscriptions:
         self._table.start_subscription(subscriber, key, KnownList(revision, digest)).by_name = True
 
     def resend_if_changed(self, subscriber: Subscriber, key: ServiceKey, version: int) -> None:
-        """Push a list again soon, if it is no longer at the version that a subscription's response had."""
+        """Push a list again after a short delay, if it has changed since the response to the subscription."""
 
         def resend() -> None:
             subscription, service = subscriber.subscriptions.get(key), self._get_service(key)

@@ -42,7 +42,8 @@ class OrphanCommands:
             if lease.orphan:
                 self._leases.set_orphaned(lease, orphan=False)
                 self._events.append(LeaseChanged(lease.id, lease.term, EventReason.ADOPTED))
-                # A lease from the snapshot is not written again if it is unchanged.
+                # The origin does not resend a lease that is unchanged since the snapshot, so remove the
+                # entries that the lease supersedes now.
                 self._superseded.remove_superseded_entries(lease, lease.entries.values(), now)
         self._leases.commit_command(now)
 

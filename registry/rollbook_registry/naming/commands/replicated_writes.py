@@ -155,7 +155,8 @@ class ReplicatedWriteCommands:
             self._operators.remove_older_operators(lease, now)
 
     def _apply_lease_end(self, lease: Lease | None, write: LeaseWrite, origin: int, now: float) -> None:
-        # The end can overtake the registration that it removed, and must not remove the next one too.
+        # The end of a lease can arrive before the registration that it removed. Advance the order, so that
+        # the next registration ranks after the deregistration and is not removed as well.
         self._entries.advance_order(write.deregistered_order)
         known = self._ended_leases.find_ended_lease(write.id)
         # The replica that took the lease over may already have ended it.

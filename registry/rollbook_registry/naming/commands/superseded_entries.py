@@ -66,7 +66,7 @@ class SupersededEntries:
         return bool(outdated)
 
     def remove_entries_of_moved_clients(self, ids: Iterable[LeaseId], now: float) -> None:
-        """Remove the entries of restored leases whose replacements reached this replica before they did."""
+        """Remove the entries of restored leases that were superseded before this replica restored them."""
         for id_ in ids:
             lease = self._leases.by_id.get(id_)
             if lease is None or lease.origin != self._leases.ordinal or lease.holder is not None:

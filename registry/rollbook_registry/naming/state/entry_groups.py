@@ -208,7 +208,9 @@ class EntryGroups:
         if is_pod_group(key) or len(group.entries) <= 1 >= len(entries):
             return
         if not all(one.instance.healthy for one in group.listed):
-            self.note_hidden_change(key)  # Nacos lists omit it only if one of its publishers is a session.
+            # Nacos lists omit an unhealthy instance only if one of its publishers is a session, so a change
+            # of publishers can change those lists.
+            self.note_hidden_change(key)
         more = _duplicate_metadata_size(entries) - _duplicate_metadata_size(group.entries)
         self._totals.metadata += more
         self._totals.ownerless_metadata += more

@@ -235,7 +235,8 @@ class AntiEntropy:
         del self.pulls[peer.ordinal]
         stream = self.streams.get(part.origin)
         if stream is not None and part.origin != peer.ordinal and peer.rules_version < MERGE_RULES_VERSION:
-            # During an upgrade, the peer drops the fields that it does not know, and digests omit those.
+            # During an upgrade, the peer drops the fields that it does not know, and digests do not cover
+            # them.
             stream.suspect = True
         if stream is not None and stream.orphaned_at is not None:
             # Receiving the stream from another peer does not mean that its origin is alive.

@@ -289,7 +289,7 @@ class Bootstrap:
         self._catalog.superseded.remove_entries_of_moved_clients([write.id for write in writes], now)
 
     def _has_ended_since_restore(self, write: LeaseWrite) -> bool:
-        """Return whether a lease was restored from one copy, and has ended before this copy arrived."""
+        """Return whether a lease was restored from an earlier copy and ended before this copy arrived."""
         ended = self._catalog.ended_leases.ended_term(write.id)
         return write.id in self._restored_leases and ended is not None and write.term <= ended
 

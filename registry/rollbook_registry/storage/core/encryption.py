@@ -65,7 +65,7 @@ STATE_KEY: Final = ".encryption"
 _GUARD_KEY: Final = (
     "user/.the records are encrypted; upgrade Rollbook, and disable encryption before you roll back"
 )
-"""A record that existing stores can contain. It has no effect, and must not be mistaken for a user."""
+"""The key of a record that some stores contain. It has no effect, and must not be mistaken for a user."""
 RESERVED_KEYS: Final = frozenset({STATE_KEY, _GUARD_KEY})
 """The records that mark a store as encrypted. They are neither encrypted nor exported."""
 

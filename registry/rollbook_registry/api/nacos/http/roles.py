@@ -178,7 +178,8 @@ class RoleHandlers:
             grants = _list_grants(role)
             if grant in map(_as_seen_by_nacos, grants):
                 return [one for one in grants if _as_seen_by_nacos(one) != grant]
-            # Accept another spelling, and a stored grant for `shop:*:*` that covers only configurations.
+            # No grant matches exactly, so match other spellings of the same grant. A request for `shop:*:*`
+            # also matches a stored grant that covers only configurations.
             similar = [strip_resource(grant)]
             if isinstance(grant, Grant):
                 similar.append(msgspec.structs.replace(grant, resource="", services=False))
