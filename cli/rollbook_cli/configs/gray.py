@@ -67,7 +67,7 @@ async def _choose_release(api: ApiClient, data_id: str, name: str | None, tag: s
 
 
 async def _protect_other_release(api: ApiClient, data_id: str, text: bytes, ips: str) -> dict[str, str]:
-    """Fail if both the content and a client of ``beta`` would be lost. Otherwise, return a precondition."""
+    """Return a precondition for replacing ``beta``. Fail if that changes its content and drops an address."""
     try:
         beta = next((r for r in await _fetch_releases(api, data_id) if r.gray == BETA), None)
     except RefusedError:

@@ -221,7 +221,7 @@ class WorkloadTracker:
             )
         current = workload.revisions[-1]
         if (sample := live.get(current.sample.revision)) is not None:
-            # Keep the first image IDs that become known, and the manager until another one is known.
+            # Keep the first image IDs that are reported. Keep the manager unless this report names one.
             known = current.sample
             manager = known if sample.managed_by == UNKNOWN_MANAGER else sample
             current.sample = msgspec.structs.replace(

@@ -51,10 +51,10 @@ The client may be reconnecting, and this delay gives it time to register the ins
 """
 
 SECOND_RECONNECTION_WINDOW: Final = 10.0
-"""Seconds in which a second reconnection follows the first. The Python SDK retries at least every 5."""
+"""The longest expected time between two reconnections. The Python SDK retries at least every 5 seconds."""
 
 PYTHON_REGISTRATION_WAIT: Final = 35.0
-"""Seconds to keep the instances after a second reconnection. The Python SDK restores them every 30."""
+"""How long to keep the instances after a second reconnection. The SDK restores them every 30 seconds."""
 
 SERVER_ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 WATCH_ABILITIES: Final = SERVER_ABILITIES | {"fuzzyWatch": True}
@@ -245,8 +245,9 @@ class StreamTable:
         """Return how long to keep the instances of a client that has closed its connection, in seconds.
 
         The Java and Python SDKs close their old connection as soon as they have a new one, possibly to
-        another replica, and register again later. This looks exactly like a shutdown, so it is assumed only
-        right after a Python client has reconnected, and for a Java client around an overload.
+        another replica, and register again later. The registry cannot distinguish such a move from a
+        shutdown. It assumes a move only if a Python client has just reconnected, or if a Java client
+        disconnects around the time of an overload.
         """
         age = self._clock() - connection.connected_at
         if connection.has_reconnected and age < SECOND_RECONNECTION_WINDOW:
