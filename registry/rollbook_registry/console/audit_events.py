@@ -27,6 +27,7 @@ FORM_ACTIONS: Final = {
     f"{_INSTANCE}/override": "instance.override",
     f"{_INSTANCE}/override/delete": "instance.reset",
     f"{_INSTANCE}/remove": "instance.remove",
+    "new-service": "service.write",
     f"{_SERVICE}/settings": "service.write",
     f"{_SERVICE}/settings/split": "service.write",
     f"{_SERVICE}/settings/clusters/{{cluster}}": "service.write",

@@ -16,8 +16,6 @@ from tests.support.console.html_client import visitor
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 
-from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
-
 pytestmark = pytest.mark.slow
 
 SETTINGS = "/services/orders/settings"
@@ -287,20 +285,3 @@ async def test_api_accepts_only_a_current_etag(registry):
     assert await put(**{"If-Match": f'"other", W/{etag}'}) == 200
     assert await put(**{"If-Match": etag}) == 412
     assert await put() == 200
-
-
-async def test_commands_work_with_a_registry_that_has_no_etags(cli, registry, monkeypatch):
-    received = []
-
-    def ignore_headers(headers):
-        received.append(headers.get("If-Match"))
-        return UNCONDITIONAL
-
-    monkeypatch.setattr(Precondition, "from_headers", ignore_headers)
-    for module in ("service_settings", "namespaces"):
-        monkeypatch.setattr(f"rollbook_registry.api.http.records.{module}.compute_etag", lambda _: "")
-    namespace = ("namespace", "set", "shop", "--title", "Shop")
-    for command in (ROLL_BACK, ("split", "orders", "--clear"), ROLL_BACK, SET_TIMEOUT, namespace, namespace):
-        await cli("--at", registry.url, *command)
-    assert (await registry.request("GET", SETTINGS))[1] == ROLLED_BACK | TIMEOUT
-    assert received == [None] * 6

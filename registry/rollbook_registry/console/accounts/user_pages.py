@@ -212,7 +212,9 @@ class UserPages:
 
     async def open_deletion(self, request: PageRequest) -> Action:
         name = check_username(request.path["username"])
-        self._users.check_can_manage_users(request.viewer)
+        # The version must not reveal a user's rights to viewers who cannot list users.
+        is_allowed = find_refusal(lambda: self._users.check_can_manage_users(request.viewer)) is None
+        rights = (self._users.is_administrator(name), self._find_roles(name)) if is_allowed else None
         return Action(
             title=gettext("Delete user %(name)s", name=name),
             effect=gettext(
@@ -222,7 +224,7 @@ class UserPages:
             ),
             button=gettext("Delete user"),
             make_call=lambda _: ApiCall("delete_user", {"username": name}),
-            version=compute_version((self._users.is_administrator(name), self._find_roles(name))),
+            version=compute_version(rights),
             check_permission=self._users.check_can_manage_users,
             result=gettext("User %(name)s deleted.", name=name),
             back=USERS_PATH,

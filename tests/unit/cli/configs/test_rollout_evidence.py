@@ -207,13 +207,11 @@ async def test_content_that_a_sidecar_only_caches_may_be_unread(fleet, described
     assert [client["may_be_unread"] for client in await list_clients(fleet)] == [is_unread]
 
 
-async def test_the_cli_warns_when_a_leftover_release_is_read_or_promoted(fleet):
+async def test_the_cli_warns_of_a_leftover_release_and_does_not_promote_it(fleet):
     await fleet.write("PUT", "/gray/beta?ips=127.0.0.1", NEW)
     await fleet.write("PUT", "", "pool: 3")
     assert "content of gray release beta" in (await fleet.run_cli("config get app.yaml")).stderr
-    assert (
-        "replaces version 2, which is newer" in (await fleet.run_cli("config gray promote app.yaml")).stderr
-    )
+    assert "would undo those changes" in (await fleet.run_cli("config gray promote app.yaml")).stderr
 
 
 async def test_clients_with_better_evidence_are_selected_first(fleet):

@@ -196,13 +196,13 @@ async def test_changes_that_are_not_stored_are_told_apart_from_repetitions(regis
 async def test_a_registration_in_the_console_is_a_change_only_once(registry, trail):
     async with visitor(registry) as person:
         await person.log_in("root", SECRET)
-        for result in ("success", "unchanged"):
+        for events in ([("root", "instance.register", INSTANCE, "success")], []):
             await person.open("/console/register")
             await person.submit(
                 step="preview", service="orders", ip="127.0.0.1", port="80", check__type="none"
             )
             await person.submit()
-            assert trail.take() == [("root", "instance.register", INSTANCE, result)]
+            assert trail.take() == events
 
 
 async def test_a_proposal_with_a_new_note_or_base_version_is_a_change(registry, trail):

@@ -15,7 +15,7 @@ PUBLIC_NATIVE = {"GET /healthz", "GET /readyz", "GET /metrics", "GET /cluster"}
 PUBLIC_CONSOLE = {
     "GET /console/login",
     "POST /console/login",
-    "POST /console/logout",
+    "GET /console/access",
     "POST /console/first-administrator",
     "GET /console/static/{name}",
 }
