@@ -98,7 +98,7 @@ def compare_paths(short, general, data, response=b""):
     else:
         call, headers, message = whole
         events = [CallStarted(call, headers), MessageReceived(call, message), RequestEnded(call)]
-    with patch.object(http2, "decode_without_table", lambda _: None):
+    with patch.object(http2, "decode_without_table", lambda *_: None):
         expected_events = general.receive_bytes(data)
     assert get_state(short) == get_state(general)
     for event, expected in zip(events, expected_events, strict=True):
