@@ -35,8 +35,10 @@ SETUP_REQUEST_WAIT: Final = 1.0
 
 _HEALTH_CHECK: Final = "HealthCheckRequest"
 
-_MAX_HEALTH_CHECK_BYTES: Final = 512
-"""Size limit for the health check fast path. Larger health checks are handled like any other request."""
+_SERVER_CHECK: Final = "ServerCheckRequest"
+
+_MAX_CHECK_BYTES: Final = 512
+"""Size limit for the checks that need no task. Larger checks are handled like any other request."""
 
 
 class UnaryCalls:
@@ -56,18 +58,33 @@ class UnaryCalls:
     def respond_immediately(
         self, transport: GrpcServerConnection, call: GrpcCall, data: bytes
     ) -> bytes | None:
-        """Respond to a valid health check without creating a task. Idle clients send only health checks."""
-        if len(data) > _MAX_HEALTH_CHECK_BYTES or b"HealthCheck" not in data:
+        """Respond to a valid check without creating a task. Idle clients send only health checks."""
+        if len(data) > _MAX_CHECK_BYTES or b"Check" not in data:
+            return None
+        if self._availability.store_reason is not None:
             return None
         stream = self._streams.primary.get(transport)
-        if stream is None or stream.connection is None or self._availability.store_reason is not None:
-            return None
+        if stream is None or stream.connection is None:
+            return self._greet_first_client(transport, data)
         # A client usually sends identical bytes every time, so decode a health check only if it has changed.
         if stream.health_check != (call.client_ip, data):
             if not _is_health_check_of(stream.connection.peer, call.client_ip, data):
                 return None
             stream.health_check = call.client_ip, data
         return self._handle_health_check(stream, stream.connection)
+
+    def _greet_first_client(self, transport: GrpcServerConnection, data: bytes) -> bytes | None:
+        """Respond to the server check on an unused connection. `_handle_server_check` has the other cases."""
+        if transport.reserved_until or self._streams.rejects_new_clients:
+            return None
+        try:
+            if decode_payload(data).type != _SERVER_CHECK:
+                return None
+        except InvalidPayload:
+            return None
+        transport.reserved_until = time.monotonic() + SETUP_REQUEST_WAIT
+        connection_id = self._streams.make_connection_id(transport)
+        return messages.encode_message(messages.ServerCheckResponse(connection_id=connection_id))
 
     async def respond(self, transport: GrpcServerConnection, call: GrpcCall, data: bytes) -> bytes:
         if self._availability.store_reason is not None:
@@ -77,7 +94,7 @@ class UnaryCalls:
             request = decode_payload(data)
         except InvalidPayload as error:
             return self._encode_error("bad_frame", ErrorCode.UNPARSABLE, str(error))
-        if request.type == "ServerCheckRequest":
+        if request.type == _SERVER_CHECK:
             return messages.encode_message(
                 await self._handle_server_check(transport, call.client_ip, request.client_ip)
             )
