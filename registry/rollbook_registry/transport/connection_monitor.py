@@ -17,7 +17,6 @@ from aiohttp import web
 from rollbook.clock import StallAwareClock
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem
 from rollbook_common.program.system_resources import raise_descriptor_limit
-from rollbook_registry.transport import sockets
 from rollbook_registry.transport.admission_gate import AdmissionGate
 from rollbook_registry.transport.core.admission import MAX_WAITING
 from rollbook_registry.transport.core.connection_limits import (
@@ -112,7 +111,6 @@ class ConnectionMonitor:
         self.now = 0.0
         """The current time, rounded up to the next check so that no timeout fires early."""
         self._update_now()
-        self.tcp_keepalive = settings.tcp_keepalive
         self.url_budget = UrlBudget()
         self.nacos_subtrees = nacos_subtrees
         self.probe_paths = PROBE_PATHS | nacos_metrics_paths
@@ -237,7 +235,7 @@ class MonitoredConnection(asyncio.Protocol):
         self._is_plaintext = False
 
     def begin_connection(self, transport: asyncio.Transport) -> bool:
-        """Count the connection and set its socket options. Return false if it was dropped instead."""
+        """Count the connection. Return false if it was dropped instead."""
         if self._cancel_handshake is None:
             peer = transport.get_extra_info("peername")
             if not self._admit_address(str(peer[0]) if peer else ""):
@@ -246,7 +244,6 @@ class MonitoredConnection(asyncio.Protocol):
         elif transport.get_extra_info("sslcontext") is None:
             self._is_plaintext = True
             self.monitor.plaintext_counts[self._port_kind] += 1
-        sockets.enable_tcp_keepalive(transport.get_extra_info("socket"), self.monitor.tcp_keepalive)
         return True
 
     def end_connection(self) -> None:

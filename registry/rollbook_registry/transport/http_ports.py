@@ -19,7 +19,7 @@ from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR
 from rollbook_registry.transport.http_connection import RegistryAiohttpConnection, RegistryHttpConnection
 from rollbook_registry.transport.long_urls import MAX_LINE_BYTES
-from rollbook_registry.transport.sockets import SocketAcceptor, attach_protocol, open_listeners
+from rollbook_registry.transport.sockets import SocketAcceptor, open_listeners
 from rollbook_registry.transport.tls import HTTP_1, HTTP_2, TlsAcceptor
 
 if TYPE_CHECKING:
@@ -71,7 +71,9 @@ class HttpPorts:
         """Open a port for the application that `open_http_port` has started, and return its number."""
         host = self._settings.host
         with name_port_flag(host, port, flag):
-            listeners = await open_listeners(host, port, LISTEN_BACKLOG)
+            listeners = await open_listeners(
+                host, port, LISTEN_BACKLOG, keepalive=self._settings.tcp_keepalive
+            )
         number = int(listeners[0].getsockname()[1])
         await serve_listeners(
             listeners,
@@ -194,7 +196,8 @@ async def serve_listeners(
         return
 
     async def accept_plaintext(accepted: socket.socket, _: object) -> None:
-        await attach_protocol(accepted, make_connection())
+        # This is never canceled, so it needs none of the precautions in `attach_protocol`.
+        await loop.connect_accepted_socket(make_connection, accepted)
 
     tls = certificates and TlsAcceptor(
         make_connection,
@@ -204,7 +207,8 @@ async def serve_listeners(
         shutdown_timeout=settings.write_timeout,
     )
     admit = functools.partial(gate.admit_connection, port_kind)
-    acceptor = SocketAcceptor(listeners, tls.accept_client if tls else accept_plaintext, admit)
+    handle_client = tls.accept_client if tls else accept_plaintext
+    acceptor = SocketAcceptor(listeners, handle_client, admit, has_handshake=tls is not None)
     stack.push_async_callback(acceptor.close)
 
 

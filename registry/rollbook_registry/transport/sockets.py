@@ -30,7 +30,7 @@ ACCEPT_RETRY_DELAY: Final = 1.0
 """Seconds to wait before accepting again after an error, such as running out of file descriptors."""
 
 
-async def open_listeners(host: str, port: int, backlog: int) -> list[socket.socket]:
+async def open_listeners(host: str, port: int, backlog: int, *, keepalive: float) -> list[socket.socket]:
     """Listen on every address that ``host`` resolves to. ``::`` also includes all IPv4 addresses."""
     dual = host == "::" and socket.has_dualstack_ipv6()
     found = await asyncio.get_running_loop().getaddrinfo(
@@ -42,6 +42,7 @@ async def open_listeners(host: str, port: int, backlog: int) -> list[socket.sock
             listeners.append(
                 socket.create_server(address, family=family, backlog=backlog, dualstack_ipv6=dual)
             )
+            _enable_tcp_keepalive(listeners[-1], keepalive)
     except BaseException:
         for listener in listeners:
             listener.close()
@@ -98,6 +99,7 @@ class SocketAcceptor:
 
     Args:
         admit: Receives a socket, its peer's address, and a function to call if the connection is admitted.
+        has_handshake: Whether ``handle_client`` waits for the client, so that `close` must cancel it.
     """
 
     def __init__(
@@ -105,7 +107,10 @@ class SocketAcceptor:
         listeners: Sequence[socket.socket],
         handle_client: Callable[[socket.socket, tuple[Any, ...]], Coroutine[Any, Any, None]],
         admit: Callable[[socket.socket, str, Callable[[], None]], None],
+        *,
+        has_handshake: bool,
     ) -> None:
+        self._has_handshake = has_handshake
         self._admit = admit
         self._listeners = listeners
         self._handle_client = handle_client
@@ -120,8 +125,9 @@ class SocketAcceptor:
         for listener in self._listeners:
             self._loop.remove_reader(listener)
             listener.close()
-        for task in self._handshakes:
-            task.cancel()
+        if self._has_handshake:
+            for task in self._handshakes:
+                task.cancel()
         await asyncio.gather(*self._handshakes, return_exceptions=True)
 
     def _resume_accepting(self, listener: socket.socket) -> None:
@@ -166,25 +172,20 @@ KEEPALIVE_PROBES: Final = 3
 """Number of unanswered keepalive probes after which the kernel closes the connection."""
 
 
-def enable_tcp_keepalive(accepted: socket.socket | None, idle_seconds: float) -> None:
-    """Make the kernel detect half-open connections by using keepalives and a user timeout (RFC 5482)."""
-    if accepted is None or accepted.family not in {socket.AF_INET, socket.AF_INET6}:
-        return
+def _enable_tcp_keepalive(listener: socket.socket, idle_seconds: float) -> None:
+    """Make the kernel detect half-open connections by using keepalives and a user timeout (RFC 5482).
+
+    Accepted sockets inherit these options from their listener.
+    """
     options = {
         "TCP_KEEPIDLE": max(1, round(idle_seconds)),
         "TCP_KEEPINTVL": max(1, round(idle_seconds / KEEPALIVE_PROBES)),
         "TCP_KEEPCNT": KEEPALIVE_PROBES,
         "TCP_USER_TIMEOUT": round(2000 * idle_seconds),
     }
-    # The client may have disconnected already.
-    with contextlib.suppress(OSError, ValueError):
-        # uvloop's stand-in for a socket would create a real socket object for every option.
-        borrowed = socket.socket(accepted.family, socket.SOCK_STREAM, 0, accepted.fileno())
-        try:
-            borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for name, value in options.items():
-                option = getattr(socket, name, None)
-                if option is not None:
-                    borrowed.setsockopt(socket.IPPROTO_TCP, option, value)
-        finally:
-            borrowed.detach()
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in options.items():
+        option = getattr(socket, name, None)
+        if option is not None:
+            with contextlib.suppress(OSError):  # The kernel may not support the option or its value.
+                listener.setsockopt(socket.IPPROTO_TCP, option, value)

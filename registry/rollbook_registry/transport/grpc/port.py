@@ -80,7 +80,7 @@ class GrpcPort:
         Raises:
             OSError: If the port is in use or the address is not available.
         """
-        listeners = await open_listeners(host, port, LISTEN_BACKLOG)
+        listeners = await open_listeners(host, port, LISTEN_BACKLOG, keepalive=self._settings.tcp_keepalive)
         for listener in listeners:
             self._stack.callback(listener.close)
         self._starting = start_essential_task(self._serve_on_demand(listeners, certificates), "gRPC port")

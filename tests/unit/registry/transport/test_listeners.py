@@ -20,7 +20,7 @@ async def test_only_the_ipv6_wildcard_address_is_dual_stack(monkeypatch, host, s
         return socket.socket()
 
     monkeypatch.setattr(socket, "create_server", create_loopback_server)
-    for listener in await sockets.open_listeners(host, 0, 1):
+    for listener in await sockets.open_listeners(host, 0, 1, keepalive=60):
         listener.close()
     assert options == [(host, serves_both and socket.has_dualstack_ipv6())]
 
