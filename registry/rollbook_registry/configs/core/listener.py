@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
+import msgspec
+
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 
@@ -105,7 +107,7 @@ class ClientProcess(NamedTuple):
     silent_for: float = 0.0
 
 
-class ListenerState(NamedTuple):
+class ListenerState(msgspec.Struct, frozen=True, gc=False):
     """The state of one subscription.
 
     Attributes:

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from rollbook.caches import bounded_cache
 from rollbook.errors import Problem, over_limit
 from rollbook.model.configs import BETA
 from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_common.nacos import messages
-from rollbook_common.program.pacing import paced
+from rollbook_common.program.pacing import Pacer, paced
 from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher, ConfigWatches
@@ -30,6 +31,11 @@ if TYPE_CHECKING:
 CANCEL_WATCH: Final = "CANCEL_WATCH"
 
 _MAX_MD5_LENGTH: Final = 64
+
+_LISTENERS_PER_STEP: Final = 32
+"""Most listen requests are shorter than this, and `paced` would add a quarter to their cost."""
+
+_parse_key: Final = bounded_cache(2048)(config_parameters.parse_config_key)
 
 
 class ConfigRequestHandlers:
@@ -152,17 +158,21 @@ class ConfigRequestHandlers:
         # this replica's.
         is_current = not self._center.needs_confirmation or await self._center.confirm_current()
         can_read = self._center.access.can_read
-        readable = {key async for key in paced(contexts) if can_read(identity, key)}
-        if contexts and not readable:
-            self._center.access.check_access(identity, next(iter(contexts)), READ)
+        first = next(iter(contexts), None)
+        if first is not None and not can_read(identity, first):
+            readable = [key async for key in paced(contexts) if can_read(identity, key)]
+            if not readable:
+                self._center.access.check_access(identity, first, READ)
         self._check_subscription_count(len(listener.configs.keys() | contexts.keys()))
         listener.identity, listener.peer_ip = identity, connection.peer.ip
         listener.name = config_parameters.get_client_name(identity, connection.peer.app)
-        changed = []
-        async for key, context in paced(contexts.items()):
+        changed, pacer = [], Pacer()
+        for count, (key, context) in enumerate(contexts.items(), 1):
+            if count % _LISTENERS_PER_STEP == 0:
+                await pacer.pause_if_due()
             tenant = context.tenant or ""
             # Subscribe even without read permission, so that the client is notified if it gains access.
-            may_compare = is_current and key in readable
+            may_compare = is_current and can_read(identity, key)
             if listener.listen(key, (context.md5 or "")[:_MAX_MD5_LENGTH], tenant, compare=may_compare):
                 group = context.group or key.group
                 changed.append(messages.ChangedConfig(group=group, data_id=key.data_id, tenant=tenant))
@@ -224,12 +234,14 @@ def _read_key(request: messages.ConfigRequest) -> ConfigKey:
 async def _parse_contexts(
     request: messages.ConfigBatchListenRequest, pod: RelayedPod | None
 ) -> dict[ConfigKey, messages.ConfigListenContext]:
-    contexts = {}
-    async for context in paced(request.config_listen_contexts or ()):
+    contexts, pacer = {}, Pacer()
+    for count, context in enumerate(request.config_listen_contexts or (), 1):
+        if count % _LISTENERS_PER_STEP == 0:
+            await pacer.pause_if_due()
         # Skip invalid names, which cannot exist anyway, so that the client's other listeners keep working.
         try:
             tenant = pod.resolve_namespace(context.tenant or "") if pod else context.tenant or ""
-            key = config_parameters.parse_config_key(context.data_id or "", context.group or "", tenant)
+            key = _parse_key(context.data_id or "", context.group or "", tenant)
         except Problem:
             continue
         contexts[key] = context
