@@ -125,6 +125,11 @@ def test_ordinary_call_takes_the_short_path_in_both_directions(data):
     short._write_frame.assert_not_called()
 
 
+@pytest.mark.parametrize(("suffix", "is_short"), [(b"", True), (ADD_TO_TABLE, False), (FROM_TABLE, False)])
+def test_client_with_a_table_takes_the_short_path_only_if_the_call_does_not_use_it(suffix, is_short):
+    assert compare_paths(*make_pair("table in use"), request(block=BLOCK + suffix)) == is_short
+
+
 @pytest.mark.parametrize("situation", SITUATIONS)
 @every_shape
 def test_paths_agree_at_every_limit(situation, data):

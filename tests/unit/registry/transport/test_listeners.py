@@ -25,6 +25,23 @@ async def test_only_the_ipv6_wildcard_address_is_dual_stack(monkeypatch, host, s
     assert options == [(host, serves_both and socket.has_dualstack_ipv6())]
 
 
+async def test_closing_waits_for_a_connection_that_has_no_handshake():
+    async def handle_client(accepted, _):
+        with accepted:
+            started.set()
+            await asyncio.sleep(0)
+            await asyncio.sleep(0)
+            finished.set()
+
+    started, finished = asyncio.Event(), asyncio.Event()
+    listeners = await sockets.open_listeners("127.0.0.1", 0, 1, keepalive=60)
+    acceptor = sockets.SocketAcceptor(listeners, handle_client, lambda *args: args[-1](), has_handshake=False)
+    with socket.create_connection(listeners[0].getsockname()):
+        await started.wait()
+        await acceptor.close()
+    assert finished.is_set()
+
+
 @pytest.mark.parametrize("iterations", [1, 2, 3])
 async def test_a_protocol_is_told_if_shutdown_cancels_its_new_connection(iterations):
     class Recorder(asyncio.Protocol):
