@@ -158,11 +158,10 @@ class ConfigRequestHandlers:
         # this replica's.
         is_current = not self._center.needs_confirmation or await self._center.confirm_current()
         can_read = self._center.access.can_read
-        first = next(iter(contexts), None)
-        if first is not None and not can_read(identity, first):
+        if contexts and not can_read(identity, next(iter(contexts))):
             readable = [key async for key in paced(contexts) if can_read(identity, key)]
             if not readable:
-                self._center.access.check_access(identity, first, READ)
+                self._center.access.check_access(identity, next(iter(contexts)), READ)
         self._check_subscription_count(len(listener.configs.keys() | contexts.keys()))
         listener.identity, listener.peer_ip = identity, connection.peer.ip
         listener.name = config_parameters.get_client_name(identity, connection.peer.app)

@@ -114,8 +114,6 @@ class GrpcConfigListener(ConfigListener):
                 self._center.subscriptions.set_notified(self, key, current)
         if key.namespace == self._default_namespace:
             self._default_names[tenant.strip()] = None
-        if known is None and md5 == current:
-            return False  # A new subscription has no pushes to end.
         self._end_push(key)
         if md5 == current:
             self._fetching.discard(key)

@@ -59,9 +59,11 @@ class UnaryCalls:
         self, transport: GrpcServerConnection, call: GrpcCall, data: bytes
     ) -> bytes | None:
         """Respond to a valid check without creating a task. Idle clients send only health checks."""
-        if len(data) > _MAX_CHECK_BYTES or b"Check" not in data:
-            return None
-        if self._availability.store_reason is not None:
+        if (
+            len(data) > _MAX_CHECK_BYTES
+            or b"Check" not in data
+            or self._availability.store_reason is not None
+        ):
             return None
         stream = self._streams.primary.get(transport)
         if stream is None or stream.connection is None:
