@@ -139,9 +139,15 @@ class Site:
         return self.page.get_by_role("main").get_by_role("button", name=re.compile(f"^{name}")).first
 
     async def press(self, name):
-        async with self.page.expect_navigation() as navigation:
+        """Click a button, and return the response of the page that it leads to."""
+
+        def is_page(response):
+            return response.request.is_navigation_request() and "location" not in response.headers
+
+        # `expect_navigation` would return as soon as the editor saves its draft in the history entry.
+        async with self.page.expect_event("load"), self.page.expect_response(is_page) as response:
             await self.find_button(name).click()
-        return await navigation.value
+        return await response.value
 
     async def perform(self, *steps):
         for step in steps:
@@ -417,7 +423,9 @@ async def test_a_bad_value_returns_to_the_form(site, form):
             assert await site.find_field(label).is_checked() == value, label
         elif isinstance(value, str) and label != "Password":
             assert await site.find_field(label).input_value() == site.expand(value), label
-    corrections = {label: form.steps[position][label] for label in form.bad}
+    # A page cannot fill in a file input, so the user has to choose the file again.
+    retyped = form.bad.keys() | (typed.keys() & {"Zip file"})
+    corrections = {label: form.steps[position][label] for label in retyped}
     await site.perform(corrections, *form.steps[position + 1 :])
     await site.check_result(form, before)
 

@@ -144,7 +144,9 @@ class ConfigActions:
         def make_call(values: FormValues) -> ApiCall:
             # Without the MD5 of the content to replace, the API rejects an outdated release.
             query = {"md5": replaced} if values.has_flag("overwrite") or not is_outdated else {}
-            return _add_note(call._replace(query=query, if_match=f'"{gray.record.md5}"'), values)
+            return _add_note(
+                call._replace(query={**call.query, **query}, if_match=f'"{gray.record.md5}"'), values
+            )
 
         return Action(
             title=gettext("Promote gray release %(name)s of %(data_id)s", name=name, data_id=key.data_id),
