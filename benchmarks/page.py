@@ -13,7 +13,7 @@ import statistics
 import textwrap
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from benchmarks.fleet import deployment
+from benchmarks.fleet import deployment, publish
 from benchmarks.harness import machine
 from benchmarks.harness.process import ROOT
 from benchmarks.harness.report import number
@@ -124,6 +124,7 @@ PUBLISHED: Final = frozenset(
         "fleet",
         "replicated_fleet",
         "deployment",
+        "publish",
         *(measurement.benchmark for measurement in MEASUREMENTS),
     }
 )
@@ -237,6 +238,18 @@ def _summarize_deployment(run: dict[str, Any]) -> dict[str, str]:
     }
 
 
+def render_publish(figures: Path) -> str:
+    """Render the median cost of publishing a shared configuration, with a column for each setup."""
+    runs = _read_result(figures, "publish")["runs"]
+    lines = [["For all clients", *(run["label"] for run in runs)], ["---", *["---:"] * len(runs)]]
+    lines.append(["Clients", *(f"{run['pods']:,}" for run in runs)])
+    for name, label in publish.FIGURES.items():
+        lines.append(
+            [label, *(number(run["medians"][name]) if name in run["medians"] else "" for run in runs)]
+        )
+    return _format_table(lines, _describe_runs([each for run in runs for each in run["rounds"]]))
+
+
 def render_replicated_fleet(figures: Path) -> str:
     """Render one row for all repetitions of each event, omitting the columns that no run has recorded."""
     runs = _read_result(figures, "replicated_fleet")["runs"]
@@ -332,6 +345,7 @@ TABLES: Final = {
     "grpc": render_grpc,
     "fleet": render_fleet,
     "deployment": render_deployment,
+    "publish": render_publish,
     "replicas": render_replicated_fleet,
 }
 

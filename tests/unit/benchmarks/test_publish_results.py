@@ -4,7 +4,9 @@ import gzip
 
 import pytest
 import yaml
+from benchmarks import page
 from benchmarks.fleet import publish, timed_registry
+from benchmarks.fleet.result_files import save_run
 
 BASELINE = dict.fromkeys(publish.FIGURES.keys() - {"large_pause_ms"}, 1000.0)
 AT_THE_TARGETS = {
@@ -42,3 +44,14 @@ def test_only_the_limits_apply_to_other_setups_and_without_a_baseline():
 
 def test_the_longest_pause_is_found_among_other_log_lines():
     assert timed_registry.find_longest_pause("pause_ms=9.5\nwarning 700\npause_ms=120.5\n") == 120.5
+
+
+def test_the_table_has_a_column_for_each_setup_and_no_pause_for_the_baseline(tmp_path):
+    rounds = [{"machine": {"at": "2027-01-02T03:04:05Z", "processor": "AMD EPYC"}, "others": 0.0}]
+    for setup, medians in ("r-nacos", BASELINE), ("direct", AT_THE_TARGETS):
+        run = {"application": "spring", "pods": 2000, "setup": setup, "label": setup}
+        save_run(tmp_path / "publish.json", run | {"medians": medians, "rounds": rounds})
+    lines = page.render_publish(tmp_path).splitlines()
+    assert lines[0] == "| For all clients | direct | r-nacos |"
+    assert "| CPU ms, 500 KB | 400 | 1,000 |" in lines
+    assert "| Longest pause in ms, 500 KB | 100 |  |" in lines
