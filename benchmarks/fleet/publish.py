@@ -27,7 +27,7 @@ LISTENERS: Final = 20
 QUIET_SECONDS: Final = 1.0
 """How long to keep measuring after a delivery, so that the result includes repeated notifications."""
 
-R_NACOS_START_SECONDS: Final = 8.0
+R_NACOS_START_SECONDS: Final = 20.0
 """r-nacos can lose a configuration that is published immediately after its first start."""
 
 FIGURES: Final = {
