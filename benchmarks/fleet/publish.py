@@ -27,8 +27,8 @@ LISTENERS: Final = 20
 QUIET_SECONDS: Final = 1.0
 """How long to keep measuring after a delivery, so that the result includes repeated notifications."""
 
-R_NACOS_START_SECONDS: Final = 20.0
-"""r-nacos can lose a configuration that is published immediately after its first start."""
+R_NACOS_STARTS: Final = 8
+"""A new r-nacos server sometimes acknowledges configurations without storing them, and is then replaced."""
 
 FIGURES: Final = {
     "small_cpu_ms": "CPU ms, 50 KB",
@@ -80,6 +80,16 @@ class _Round:
         self._pods, self._patience = pods, patience
         self._hashes: dict[str, str] = {}
         self._idle_cores = 0.0
+        self._tls = installation.tls
+        self._url = f"{'https' if self._tls else 'http'}://127.0.0.1:{self._server.port}/nacos/v1/cs/configs"
+
+    async def stores_configs(self) -> bool:
+        form = {"dataId": "probe", "group": "DEFAULT_GROUP", "content": "probe"}
+        await asyncio.sleep(QUIET_SECONDS)
+        async with aiohttp.ClientSession() as http:
+            await http.post(self._url, data=form)
+            await asyncio.sleep(QUIET_SECONDS)
+            return (await http.get(self._url, params=form)).ok
 
     async def run(self) -> dict[str, float]:
         for number in range(LISTENERS):
@@ -111,10 +121,11 @@ class _Round:
         return "-profile=reader", f"-configs={json.dumps(self._hashes)}", f"-rate={self._pods * 100}"
 
     async def _publish(self, data_id: str, content: str) -> None:
-        tls = self._installation.tls
-        url = f"{'https' if tls else 'http'}://127.0.0.1:{self._server.port}/nacos/v1/cs/configs"
         form = {"dataId": data_id, "group": "DEFAULT_GROUP", "tenant": load.NAMESPACE, "content": content}
-        async with aiohttp.ClientSession() as http, http.post(url, data=form, ssl=tls or True) as response:
+        async with (
+            aiohttp.ClientSession() as http,
+            http.post(self._url, data=form, ssl=self._tls or True) as response,
+        ):
             if (body := await response.text()) != "true":
                 raise _Failure(f"the server rejected the publish of {data_id}: {body}")
         self._hashes[data_id] = hashlib.md5(content.encode(), usedforsecurity=False).hexdigest()
@@ -154,13 +165,16 @@ class _Round:
 async def measure_publish(setup: str, pods: int, given: argparse.Namespace) -> dict[str, Any]:
     """Run one round on a new server: publish each size, and then reconnect all clients."""
     settings = dict(given.setting)
-    async with open_installation(setup, settings, given.r_nacos, timed_registry.__name__) as installation:
-        if setup == "r-nacos":
-            await asyncio.sleep(R_NACOS_START_SECONDS)
-        try:
-            return {"figures": await _Round(installation, pods, given.patience).run(), "problems": []}
-        except _Failure as failure:
-            return {"problems": [str(failure)]}
+    for _ in range(R_NACOS_STARTS):
+        async with open_installation(setup, settings, given.r_nacos, timed_registry.__name__) as installation:
+            round_ = _Round(installation, pods, given.patience)
+            if setup == "r-nacos" and not await round_.stores_configs():
+                continue
+            try:
+                return {"figures": await round_.run(), "problems": []}
+            except _Failure as failure:
+                return {"problems": [str(failure)]}
+    return {"problems": ["r-nacos did not store any configuration"]}
 
 
 def judge(setup: str, medians: Mapping[str, Mapping[str, float]]) -> list[tuple[str, bool]]:
