@@ -162,7 +162,7 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
 
 
 def _make_placeholder_metadata(metadata: dict[str, str]) -> dict[str, str]:
-    kept = {name: metadata[name] for name in _PLACEHOLDER_KEYS if name in metadata}
+    kept: dict[str, str] = {name: metadata[name] for name in _PLACEHOLDER_KEYS if name in metadata}
     if "dubbo.metadata.revision" in metadata:
         # dubbo-go skips an instance whose revision is 0, but panics if an instance has no Dubbo metadata.
         kept["dubbo.metadata.revision"] = "0"
