@@ -45,6 +45,12 @@ class Pacer:
                 self.deadline = time.perf_counter() + SLICE_SECONDS
 
 
+async def wait_for_turn(turns: asyncio.Semaphore) -> None:
+    """Let only as many tasks continue in each event loop iteration as the semaphore allows."""
+    async with turns:
+        await asyncio.sleep(0)
+
+
 async def paced(items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over items, and let other tasks run whenever the loop has used up its time slice.
 

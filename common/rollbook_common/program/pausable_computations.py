@@ -22,6 +22,12 @@ Steps = Generator[None, None, T]
 REMOVALS_PER_STEP: Final = 100
 """The number of leases to remove in one step. Each lease can contain several instances."""
 
+LISTENERS_PER_STEP: Final = 32
+"""The number of listeners to add before checking the time. Most listen requests need no check."""
+
+LARGE_READS_PER_ITERATION: Final = 8
+"""Readers of large content take turns, because serving thousands at once would block the event loop."""
+
 ITEMS_PER_STEP: Final = 200
 BYTES_PER_STEP: Final = 32 * 1024
 """The size of a step for code that works in batches or cannot read a clock. It takes a few milliseconds."""

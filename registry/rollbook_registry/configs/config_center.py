@@ -14,7 +14,8 @@ import msgspec
 
 from rollbook.errors import Problem, over_limit
 from rollbook_common.program.heap import trim_heap
-from rollbook_common.program.pacing import select_paced
+from rollbook_common.program.pacing import select_paced, wait_for_turn
+from rollbook_common.program.pausable_computations import LARGE_READS_PER_ITERATION
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.configs.broken_content import BrokenContent
@@ -53,8 +54,8 @@ if TYPE_CHECKING:
 
 
 LARGE_CONTENT_BYTES: Final = 64 * 1024
-LARGE_READS_PER_ITERATION: Final = 8
-"""Readers of large content take turns, because serving thousands at once would block the event loop."""
+"""Readers of larger content take turns."""
+
 MAX_CACHED_LISTS: Final = 8
 """A cached list refers to the catalog's content, so it needs only 8 bytes for each configuration."""
 
@@ -254,8 +255,7 @@ class ConfigCenter:
         ):
             # The reader's turn ends before the response is sent, so a stalled client cannot delay other
             # readers.
-            async with self._large_reads:
-                await asyncio.sleep(0)
+            await wait_for_turn(self._large_reads)
             config = self._find_readable(key, client, identity)  # The version or a role may have changed.
         if not is_current and self._record_service.is_behind:
             raise Problem(

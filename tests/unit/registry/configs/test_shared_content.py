@@ -11,7 +11,8 @@ import pytest
 from tests.support.timeouts import until
 
 from rollbook.model.configs import make_config_key
-from rollbook_registry.configs.config_center import LARGE_CONTENT_BYTES, LARGE_READS_PER_ITERATION
+from rollbook_common.program.pausable_computations import LARGE_READS_PER_ITERATION
+from rollbook_registry.configs.config_center import LARGE_CONTENT_BYTES
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.shared_encodings import MAX_CACHED_BYTES, SharedEncodings

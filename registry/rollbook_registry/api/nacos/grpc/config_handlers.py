@@ -13,7 +13,7 @@ from rollbook.model.configs import BETA
 from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import Pacer, paced
-from rollbook_common.program.pausable_computations import finish_steps
+from rollbook_common.program.pausable_computations import LISTENERS_PER_STEP, finish_steps
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher, ConfigWatches
 from rollbook_registry.auth.core.config_access import READ, WRITE
@@ -31,9 +31,6 @@ if TYPE_CHECKING:
 CANCEL_WATCH: Final = "CANCEL_WATCH"
 
 _MAX_MD5_LENGTH: Final = 64
-
-_LISTENERS_PER_STEP: Final = 32
-"""Most listen requests are shorter than this, and `paced` would add a quarter to their cost."""
 
 _parse_key: Final = bounded_cache(2048)(config_parameters.parse_config_key)
 
@@ -167,7 +164,7 @@ class ConfigRequestHandlers:
         listener.name = config_parameters.get_client_name(identity, connection.peer.app)
         changed, pacer = [], Pacer()
         for count, (key, context) in enumerate(contexts.items(), 1):
-            if count % _LISTENERS_PER_STEP == 0:
+            if count % LISTENERS_PER_STEP == 0:
                 await pacer.pause_if_due()
             tenant = context.tenant or ""
             # Subscribe even without read permission, so that the client is notified if it gains access.
@@ -235,7 +232,7 @@ async def _parse_contexts(
 ) -> dict[ConfigKey, messages.ConfigListenContext]:
     contexts, pacer = {}, Pacer()
     for count, context in enumerate(request.config_listen_contexts or (), 1):
-        if count % _LISTENERS_PER_STEP == 0:
+        if count % LISTENERS_PER_STEP == 0:
             await pacer.pause_if_due()
         # Skip invalid names, which cannot exist anyway, so that the client's other listeners keep working.
         try:
