@@ -251,7 +251,7 @@ async def test_a_client_can_neither_report_for_other_pods_nor_list_them(
     registry, monkeypatch, identity, pods
 ):
     center = registry.server.configs
-    SessionConfigs(ConfigServices(center, None, None, None), identity, object()).handle_status(
+    SessionConfigs(ConfigServices(center, None, None), identity, object()).handle_status(
         make_status(owner="other")
     )
     assert [problem.pod for problem in center.deliveries.describe_pods().problems] == pods
