@@ -17,7 +17,7 @@ from scenes import etcd
 from scenes.config_center import PASSWORD, SECRET, VALUES, InstalledRegistry
 from scenes.release import CHART, RELEASE_NAMESPACE, installed, uninstall, upgrade
 from scenes.stage import wait_until
-from scenes.upgrades import ALICE, STORED, fetch_stored, store_data
+from scenes.upgrades import ALICE, STORED, store_data
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
@@ -90,7 +90,7 @@ def test_the_newest_scheduled_backup_restores_a_lost_release(options, follow, ku
 
         # Only a scheduled backup can contain this change. The first to finish may have begun before it.
         registry.call("PUT", SETTINGS, json.dumps({"balancing": {"split": SPLIT}}))
-        stored = {path: fetch_stored(registry, path) for path in (*STORED, SETTINGS, "/roles/orders-team")}
+        stored = {path: registry.call("GET", path) for path in (*STORED, SETTINGS, "/roles/orders-team")}
         assert "version=v2" in stored[SETTINGS]
         seen = set()
         wait_until(lambda: seen.add(fetch_status()["last_success"]) or len(seen) > 2, what="two backups")
@@ -113,7 +113,7 @@ def test_the_newest_scheduled_backup_restores_a_lost_release(options, follow, ku
         kubectl("rollout", "status", "deployment/rollbook-operator", "--timeout=120s", timeout=150)
         registry = connect()
         wait_until(lambda: registry.nacos("POST", "/auth/login", **ALICE)[0] == 200, what="a login")
-        assert {path: fetch_stored(registry, path) for path in stored} == stored
+        assert {path: registry.call("GET", path) for path in stored} == stored
         assert "ok backups: the newest of 1 backup" in follow("rollbook-records backup")
         assert "0 records written" in follow("records.new")
 
