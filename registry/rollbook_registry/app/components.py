@@ -171,6 +171,7 @@ class RegistryComponents:
             record_rejection=self.api.metrics.rejections.record_rejection,
             note_overload=self.registry.note_overload,
         )
+        self.connection_monitor.has_too_much_unsent = self.configs.encodings.release_sent
         self.certificates = (
             ServerCertificateFiles(settings.tls_certificate_file, settings.tls_key_file)
             if settings.tls_certificate_file is not None and settings.tls_key_file is not None

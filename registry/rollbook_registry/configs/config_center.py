@@ -14,18 +14,18 @@ import msgspec
 
 from rollbook.errors import Problem, over_limit
 from rollbook_common.program.heap import trim_heap
-from rollbook_common.program.pacing import select_paced, wait_for_turn
-from rollbook_common.program.pausable_computations import LARGE_READS_PER_ITERATION
+from rollbook_common.program.pacing import select_paced
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.configs.broken_content import BrokenContent
+from rollbook_registry.configs.content_encoder import ContentEncoder
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.delivery_status import MAX_LISTED_PROBLEMS, Deliveries
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.configs.core.key_index import KeyIndexCache
 from rollbook_registry.configs.core.listener_reports import describe_listeners, list_client_configs
 from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, find_unreadable_configs
-from rollbook_registry.configs.core.shared_encodings import SharedEncodings
+from rollbook_registry.configs.core.shared_encodings import LARGE_CONTENT_BYTES
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.counts_per_namespace import ReadableCounts
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
@@ -52,9 +52,6 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.core.record_kind import RecordChange
     from rollbook_registry.storage.record_service import RecordService
 
-
-LARGE_CONTENT_BYTES: Final = 64 * 1024
-"""Readers of larger content take turns."""
 
 MAX_CACHED_LISTS: Final = 8
 """A cached list refers to the catalog's content, so it needs only 8 bytes for each configuration."""
@@ -146,8 +143,7 @@ class ConfigCenter:
         self.find_client_services: Callable[[list[ConfigListener]], list[list[ServiceKey]]] = (
             lambda listeners: [[] for _ in listeners]
         )
-        self.encodings = SharedEncodings()
-        self._large_reads = asyncio.Semaphore(LARGE_READS_PER_ITERATION)
+        self.encodings = ContentEncoder()
         self.key_indexes = KeyIndexCache()
         self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = [self.key_indexes.discard]
         self._readable_counts = ReadableCounts(self.catalog, self.access)
@@ -253,9 +249,7 @@ class ConfigCenter:
             and len(config.content) > LARGE_CONTENT_BYTES
             and config.record.md5 != known_md5
         ):
-            # The reader's turn ends before the response is sent, so a stalled client cannot delay other
-            # readers.
-            await wait_for_turn(self._large_reads)
+            await self.encodings.wait_for_turn()
             config = self._find_readable(key, client, identity)  # The version or a role may have changed.
         if not is_current and self._record_service.is_behind:
             raise Problem(

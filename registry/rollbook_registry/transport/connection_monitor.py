@@ -119,6 +119,8 @@ class ConnectionMonitor:
         self.plaintext_counts = dict.fromkeys(HttpPortKind, 0)
         self.checks: list[Callable[[float], None]] = []
         """Additional timeout checks, each called periodically with the current time."""
+        self.has_too_much_unsent: Callable[[], bool] = lambda: False
+        """Returns whether other clients have to wait because of the responses that have not been read."""
 
     def admit_client(
         self, connection: MonitoredConnection, port_kind: HttpPortKind, address: str
@@ -198,7 +200,10 @@ class ConnectionMonitor:
         now = self._update_now()
         for check in self.checks:
             check(now)
-        for connection, reason in self.limiter.pop_timed_out_connections(now):
+        timed_out = self.limiter.pop_timed_out_connections(
+            now, has_too_much_unsent=self.has_too_much_unsent()
+        )
+        for connection, reason in timed_out:
             self._metrics.connections_closed.labels(reason.value).inc()
             error = None
             if reason is ConnectionCloseReason.SLOW_HEAD:

@@ -2,45 +2,79 @@
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
     from rollbook_registry.configs.core.catalog import StoredConfig
 
+LARGE_CONTENT_BYTES: Final = 64 * 1024
+"""Readers of larger content take turns, and wait while the process is at its limit of unsent bytes."""
+
 MAX_CACHED_BYTES: Final = 16 * 1024 * 1024
+MAX_UNSENT_BYTES: Final = 40 * 1024 * 1024
+"""The limit for the encodings that all connections together have yet to send, including their content."""
 
 _ENTRY_OVERHEAD_BYTES: Final = 1024
 
 
+class _Entry(NamedTuple):
+    config: StoredConfig | None  # This reference keeps the ID in the entry's key from being reused.
+    data: bytes
+    size: int
+
+    def count_references(self) -> int:
+        return sys.getrefcount(self.data)
+
+
+_IDLE_REFERENCES: Final = _Entry(None, bytes(2), 0).count_references()
+
+
 class SharedEncodings:
-    """Keeps the most recently used encodings, up to ``MAX_CACHED_BYTES``.
+    """Keeps the encodings that are being sent, and the most recently used ones up to ``MAX_CACHED_BYTES``.
 
     The cache never selects a version. A caller must first check the reader's permission and find its version,
     and an entry is used only for the very object from which it was encoded. Names, hashes, and version
     numbers would not be enough, because they can recur with a different data key or after a deletion.
+
+    An encoding can wait in the queue of gRPC, TLS, or the event loop, and none of them reports that it has
+    been sent. The sizes of the queues would also count a shared encoding once for each reader. The cache
+    therefore treats an encoding as unsent for as long as anything else refers to it.
     """
 
     def __init__(self) -> None:
-        # Each entry refers to its version, so the ID in the key cannot be reused while the entry exists.
-        self._entries: OrderedDict[tuple[int, Hashable], tuple[StoredConfig, bytes]] = OrderedDict()
+        self._entries: OrderedDict[tuple[int, Hashable], _Entry] = OrderedDict()
         self.cached_bytes = 0
 
-    def encode_once(self, config: StoredConfig, form: Hashable, encode: Callable[[], bytes]) -> bytes:
-        """Return the result of ``encode``, which must depend only on ``config`` and ``form``."""
+    def encode_once(self, config: StoredConfig, form: Hashable, encode: Callable[[], bytes]) -> bytes | None:
+        """Return the result of ``encode``, which must depend only on ``config`` and ``form``.
+
+        Return ``None`` if a large encoding has to wait until `release_sent` has made room for it.
+        """
         key = id(config), form
         if key in self._entries:
             self._entries.move_to_end(key)
-            return self._entries[key][1]
+            return self._entries[key].data
+        if self.cached_bytes > MAX_UNSENT_BYTES and len(config.content) > LARGE_CONTENT_BYTES:
+            return None
         data = encode()
-        self._entries[key] = config, data
-        self.cached_bytes += _measure_entry(config, data)
-        while self.cached_bytes > MAX_CACHED_BYTES:
-            self.cached_bytes -= _measure_entry(*self._entries.popitem(last=False)[1])
+        size = len(config.content) + len(data) + _ENTRY_OVERHEAD_BYTES
+        self._entries[key] = _Entry(config, data, size)
+        self.cached_bytes += size
+        self.release_sent()
         return data
 
-
-def _measure_entry(config: StoredConfig, data: bytes) -> int:
-    return len(config.content) + len(data) + _ENTRY_OVERHEAD_BYTES
+    def release_sent(self) -> bool:
+        """Evict the surplus encodings that have been sent, and return whether the limit is still exceeded."""
+        for _ in range(len(self._entries)):
+            if self.cached_bytes <= MAX_CACHED_BYTES:
+                break
+            key, entry = self._entries.popitem(last=False)
+            if entry.count_references() > _IDLE_REFERENCES:
+                self._entries[key] = entry
+            else:
+                self.cached_bytes -= entry.size
+        return self.cached_bytes > MAX_UNSENT_BYTES

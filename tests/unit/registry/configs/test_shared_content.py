@@ -12,10 +12,13 @@ from tests.support.timeouts import until
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.program.pausable_computations import LARGE_READS_PER_ITERATION
-from rollbook_registry.configs.config_center import LARGE_CONTENT_BYTES
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.listener import ConfigListener
-from rollbook_registry.configs.core.shared_encodings import MAX_CACHED_BYTES, SharedEncodings
+from rollbook_registry.configs.core.shared_encodings import (
+    LARGE_CONTENT_BYTES,
+    MAX_CACHED_BYTES,
+    SharedEncodings,
+)
 from rollbook_registry.configs.core.write_request import Author
 
 pytestmark = pytest.mark.slow
@@ -28,7 +31,7 @@ def test_the_least_recently_used_encodings_are_evicted():
     encodings, size = SharedEncodings(), 1024 * 1024
     popular, unpopular = StoredConfig(None, None, b"a"), StoredConfig(None, None, b"a")
     assert encodings.encode_once(popular, "form", lambda: b"popular") == b"popular"
-    assert encodings.encode_once(unpopular, "form", lambda: b"unpopular") == b"unpopular"
+    assert encodings.encode_once(unpopular, "form", lambda: b"unpopular" * size) == b"unpopular" * size
     for _ in range(MAX_CACHED_BYTES // size):
         encodings.encode_once(StoredConfig(None, None, bytes(size)), "form", lambda: bytes(size))
         assert encodings.encode_once(popular, "form", lambda: b"again") == b"popular"

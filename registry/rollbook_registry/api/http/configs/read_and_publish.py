@@ -74,11 +74,11 @@ from rollbook_registry.api.serving.long_polls import has_disconnected
 from rollbook_registry.api.serving.middleware import dump_json, make_json_response
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.configs.config_center import LARGE_CONTENT_BYTES
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient, make_client_id
 from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.managed_configs import FORCED
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
+from rollbook_registry.configs.core.shared_encodings import LARGE_CONTENT_BYTES
 from rollbook_registry.configs.core.write_preconditions import require_md5
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails, ConfigWrite
 from rollbook_registry.configs.core.write_validation import BATCH_LIMIT, MAX_WRITES

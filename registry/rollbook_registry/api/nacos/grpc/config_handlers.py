@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from rollbook.caches import bounded_cache
 from rollbook.errors import Problem, over_limit
 from rollbook.model.configs import BETA
@@ -17,6 +19,7 @@ from rollbook_common.program.pausable_computations import LISTENERS_PER_STEP, fi
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher, ConfigWatches
 from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.configs.core.shared_encodings import LARGE_CONTENT_BYTES
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
@@ -74,18 +77,22 @@ class ConfigRequestHandlers:
             )
         # A gray release takes its type from the regular version, which can change independently.
         content_type = self._center.catalog.find_type(config)
-        if request.request_id:  # A response that echoes a request ID cannot be shared.
+        # A response that echoes a request ID cannot be shared, but a large one counts as unsent bytes.
+        if request.request_id and len(config.content) <= LARGE_CONTENT_BYTES:
             return _make_query_response(config, content_type)
-        is_shared = self._center.subscriptions.has_several_listeners(key)
+        is_shared = not request.request_id and self._center.subscriptions.has_several_listeners(key)
         compress = (
             is_shared and connection.stream.accepts_gzip and len(config.content) >= MIN_COMPRESSED_BYTES
         )
 
         def encode() -> bytes:
-            message = messages.encode_message(_make_query_response(config, content_type))
+            response = _make_query_response(config, content_type)
+            response.request_id = request.request_id or msgspec.UNSET
+            message = messages.encode_message(response)
             return finish_steps(compress_message(message)) if compress else message
 
-        return self._center.encodings.encode_once(config, ("grpc", content_type, compress), encode)
+        form = "grpc", content_type, compress, request.request_id or ""
+        return await self._center.encodings.encode_when_room(config, form, encode)
 
     async def handle_publish(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ConfigPublishRequest

@@ -201,7 +201,7 @@ def _apply_pod_namespace(body: messages.NacosRequest, pod: RelayedPod | None) ->
 def _echo_request_id(
     response: messages.NacosResponse | bytes, request_id: str
 ) -> messages.NacosResponse | bytes:
-    # A handler shares an encoded response only between requests that have no ID.
+    # A response that the handler has encoded already contains the ID.
     if not isinstance(response, bytes):
         response.request_id = request_id
     return response

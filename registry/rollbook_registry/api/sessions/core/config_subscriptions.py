@@ -322,7 +322,10 @@ class TaggedConfigs(ConfigListener):
         self._delayed.setdefault(key, md5)
 
     def send_delayed(self) -> None:
-        while self._delayed and not self._transport.blocked:
+        # Try each configuration only once, because it is delayed again if there is no room to encode it.
+        for _ in range(len(self._delayed or ())):
+            if not self._delayed or self._transport.blocked:
+                return
             key, md5 = next(iter(self._delayed.items()))
             del self._delayed[key]
             if not self._services.center.access.can_read(self.identity, key):
@@ -340,12 +343,17 @@ class TaggedConfigs(ConfigListener):
         if config is None:
             transport.send_response(make_config_frame(key, tag, None, with_text=False))
             return
-        frame = self._services.center.encodings.encode_once(
+        encodings = self._services.center.encodings
+        frame = encodings.encode_once(
             config,
             (transport.encoding.subprotocol, tag),
             lambda: transport.encoding.encode_frame(make_config_frame(key, tag, config, with_text=True)),
         )
-        transport.send_frame(frame)
+        if frame is None:
+            self._delay(key, _NOT_ANSWERED)
+            encodings.call_when_room(self.send_delayed)
+        else:
+            transport.send_frame(frame)
 
 
 def make_config_frame(

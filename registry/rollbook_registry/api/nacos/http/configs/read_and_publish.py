@@ -20,8 +20,8 @@ from rollbook_registry.api.serving.auditing import audit_reply
 from rollbook_registry.api.serving.middleware import CONTEXT_KEY
 from rollbook_registry.auth.audit import AuditedRequest
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.configs.config_center import LARGE_CONTENT_BYTES
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.configs.core.shared_encodings import LARGE_CONTENT_BYTES
 from rollbook_registry.configs.core.write_request import NO_DETAILS
 
 if TYPE_CHECKING:
@@ -135,6 +135,10 @@ def make_text_headers(config: StoredConfig, config_type: str) -> tuple[tuple[str
     )
 
 
+def _wrap_content(config: StoredConfig, codec: V1Codec) -> bytes:
+    return codec.encode_result(config.content.decode()).body
+
+
 class ConfigHandlers:
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
@@ -165,19 +169,14 @@ class ConfigHandlers:
                 return None
             if config.record is not last_record:
                 last_record, last_headers = config.record, make_text_headers(config, config.record.type)
-            return self._make_text_reply(config, codec, last_headers)
+            if codec is V1_CONFIGS:
+                return HttpReply(200, config.content, content_type=TEXT, headers=last_headers)
+            body = center.encodings.encode_once(config, codec, lambda: _wrap_content(config, codec))
+            return (
+                None if body is None else HttpReply(200, body, content_type=JSON_UTF8, headers=last_headers)
+            )
 
         return answer
-
-    def _make_text_reply(
-        self, config: StoredConfig, codec: V1Codec, headers: tuple[tuple[str, str], ...]
-    ) -> HttpReply:
-        if codec is V1_CONFIGS:
-            return HttpReply(200, config.content, content_type=TEXT, headers=headers)
-        body = self._center.encodings.encode_once(
-            config, codec, lambda: codec.encode_result(config.content.decode()).body
-        )
-        return HttpReply(200, body, content_type=JSON_UTF8, headers=headers)
 
     @staticmethod
     def _not_found_reply(codec: V1Codec) -> HttpReply:
@@ -187,9 +186,13 @@ class ConfigHandlers:
         config = await self._read_config(request)
         if config is None:
             return self._not_found_reply(request.codec)
-        return self._make_text_reply(
-            config, request.codec, make_text_headers(config, self._center.catalog.find_type(config))
+        codec, headers = request.codec, make_text_headers(config, self._center.catalog.find_type(config))
+        if codec is V1_CONFIGS:
+            return HttpReply(200, config.content, content_type=TEXT, headers=headers)
+        body = await self._center.encodings.encode_when_room(
+            config, codec, lambda: _wrap_content(config, codec)
         )
+        return HttpReply(200, body, content_type=JSON_UTF8, headers=headers)
 
     async def _read_config(self, request: RequestContext) -> StoredConfig | None:
         client = find_config_client(request, requested_tag=request.parameters.get_text("tag"))
@@ -201,7 +204,7 @@ class ConfigHandlers:
         if config is None:
             return _V3_NOT_FOUND
         codec, content_type = request.codec, self._center.catalog.find_type(config)
-        body = self._center.encodings.encode_once(
+        body = await self._center.encodings.encode_when_room(
             config,
             ("v3", content_type),
             lambda: codec.encode_result(self._describe_v3(config, content_type)).body,

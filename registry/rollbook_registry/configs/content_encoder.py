@@ -1,0 +1,55 @@
+"""Makes the readers of large configurations take turns, and wait while too many bytes are unsent."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from rollbook_common.program.pacing import wait_for_turn
+from rollbook_common.program.pausable_computations import LARGE_READS_PER_ITERATION
+from rollbook_registry.configs.core.shared_encodings import SharedEncodings
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable
+
+    from rollbook_registry.configs.core.catalog import StoredConfig
+
+RETRY_DELAY: Final = 0.05
+"""Seconds between checks for room, which are needed because no event reports that an encoding was sent."""
+
+
+class ContentEncoder(SharedEncodings):
+    """A wait is always short, because the connection monitor resets stalled readers while it lasts."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._turns = asyncio.Semaphore(LARGE_READS_PER_ITERATION)
+        self._waiting: dict[Callable[[], None], None] = {}
+
+    async def wait_for_turn(self) -> None:
+        """The turn ends before the response is sent, so a stalled client does not keep it."""
+        await wait_for_turn(self._turns)
+
+    async def encode_when_room(
+        self, config: StoredConfig, form: Hashable, encode: Callable[[], bytes]
+    ) -> bytes:
+        while (data := self.encode_once(config, form, encode)) is None:
+            has_room = asyncio.Event()
+            self.call_when_room(has_room.set)
+            await has_room.wait()
+            await self.wait_for_turn()
+        return data
+
+    def call_when_room(self, retry: Callable[[], None]) -> None:
+        if not self._waiting:
+            asyncio.get_running_loop().call_later(RETRY_DELAY, self._check_for_room)
+        self._waiting[retry] = None
+
+    def _check_for_room(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self.release_sent():
+            loop.call_later(RETRY_DELAY, self._check_for_room)
+            return
+        for retry in self._waiting:
+            loop.call_soon(retry)
+        self._waiting.clear()
