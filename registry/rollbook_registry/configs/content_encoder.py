@@ -14,12 +14,16 @@ if TYPE_CHECKING:
 
     from rollbook_registry.configs.core.catalog import StoredConfig
 
-RETRY_DELAY: Final = 0.05
+RETRY_DELAY: Final = 0.1
 """Seconds between checks for room, which are needed because no event reports that an encoding was sent."""
 
 
 class ContentEncoder(SharedEncodings):
-    """A wait is always short, because the connection monitor resets stalled readers while it lasts."""
+    """Retries the reads that have to wait. The connection monitor disconnects stalled readers meanwhile.
+
+    Slow readers are not disconnected, so one read can exceed the limit at each check. It is the newest read,
+    because the older ones may all belong to stalled clients.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,9 +51,8 @@ class ContentEncoder(SharedEncodings):
 
     def _check_for_room(self) -> None:
         loop = asyncio.get_running_loop()
-        if self.release_sent():
+        self.allows_one_more = self.release_sent()
+        for _ in range(1 if self.allows_one_more else len(self._waiting)):
+            loop.call_soon(self._waiting.popitem()[0])
+        if self._waiting:
             loop.call_later(RETRY_DELAY, self._check_for_room)
-            return
-        for retry in self._waiting:
-            loop.call_soon(retry)
-        self._waiting.clear()

@@ -15,7 +15,7 @@ LARGE_CONTENT_BYTES: Final = 64 * 1024
 """Readers of larger content take turns, and wait while the process is at its limit of unsent bytes."""
 
 MAX_CACHED_BYTES: Final = 16 * 1024 * 1024
-MAX_UNSENT_BYTES: Final = 40 * 1024 * 1024
+MAX_UNSENT_BYTES: Final = 32 * 1024 * 1024
 """The limit for the encodings that all connections together have yet to send, including their content."""
 
 _ENTRY_OVERHEAD_BYTES: Final = 1024
@@ -48,6 +48,8 @@ class SharedEncodings:
     def __init__(self) -> None:
         self._entries: OrderedDict[tuple[int, Hashable], _Entry] = OrderedDict()
         self.cached_bytes = 0
+        self.allows_one_more = False
+        """Whether the next large encoding is made even if the limit has been reached."""
 
     def encode_once(self, config: StoredConfig, form: Hashable, encode: Callable[[], bytes]) -> bytes | None:
         """Return the result of ``encode``, which must depend only on ``config`` and ``form``.
@@ -59,7 +61,9 @@ class SharedEncodings:
             self._entries.move_to_end(key)
             return self._entries[key].data
         if self.cached_bytes > MAX_UNSENT_BYTES and len(config.content) > LARGE_CONTENT_BYTES:
-            return None
+            if not self.allows_one_more:
+                return None
+            self.allows_one_more = False
         data = encode()
         size = len(config.content) + len(data) + _ENTRY_OVERHEAD_BYTES
         self._entries[key] = _Entry(config, data, size)

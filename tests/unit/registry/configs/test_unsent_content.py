@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import socket
 
@@ -15,6 +16,7 @@ from tests.support.timeouts import NEVER, until
 
 from rollbook import protocol
 from rollbook.model.configs import make_config_key
+from rollbook_registry.configs import content_encoder
 from rollbook_registry.configs.core.shared_encodings import MAX_CACHED_BYTES, MAX_UNSENT_BYTES
 from rollbook_registry.configs.core.write_request import Author
 
@@ -24,6 +26,7 @@ LOOPS = ("uvloop",)
 
 SIZE = 1_000_000
 READERS = 30
+HTTP_READ = b"GET /nacos/v2/cs/config?dataId=%d&group=G HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 def make_content(number):
@@ -41,7 +44,7 @@ async def stall_over_http(registry, connect, number):
     await raw.say(b"GET /v1/ping HTTP/1.1\r\nHost: localhost\r\n\r\n")
     await raw.answer()
     shrink_send_buffers(registry)
-    await raw.say(b"GET /nacos/v2/cs/config?dataId=%d&group=G HTTP/1.1\r\nHost: localhost\r\n\r\n" % number)
+    await raw.say(HTTP_READ % number)
 
 
 async def stall_over_grpc(registry, connect, number, **fields):
@@ -104,38 +107,51 @@ async def read_over_every_protocol(registry, data_id):
     return await asyncio.gather(read_over_http(), read_over_grpc(), read_in_session())
 
 
-@pytest.mark.parametrize("stall", [stall_over_http, stall_over_grpc, stall_with_request_id, stall_in_session])
-async def test_stalled_readers_are_reset_when_too_much_content_is_unsent(start, stall, monkeypatch):
-    registry = await start(nacos_grpc=True, grpc_port=0, write_timeout=NEVER)
-    center, monitor = registry.server.configs, registry.server.connection_monitor
+async def publish_contents(registry):
     for number in range(READERS + 1):
         key = make_config_key(str(number), group="G")
-        await center.writer.publish(key, make_content(number).encode(), author=Author("x"))
-    encodings, sizes = center.encodings, []
-    encode_once = encodings.encode_once
+        await registry.server.configs.writer.publish(key, make_content(number).encode(), author=Author("x"))
 
-    def encode_and_measure(*arguments):
-        data = encode_once(*arguments)
-        sizes.append(encodings.cached_bytes)
-        return data
 
-    monkeypatch.setattr(encodings, "encode_once", encode_and_measure)
+@pytest.mark.parametrize("stall", [stall_over_http, stall_over_grpc, stall_with_request_id, stall_in_session])
+async def test_stalled_readers_are_disconnected_when_too_much_content_is_unsent(start, stall, monkeypatch):
+    registry = await start(nacos_grpc=True, grpc_port=0, write_timeout=NEVER)
+    encodings, monitor = registry.server.configs.encodings, registry.server.connection_monitor
+    await publish_contents(registry)
     async with connector() as connect:
-        # Hold the resets back until the other readers are waiting.
+        # Stop the checks, so that the limit alone determines how much is encoded.
         with monkeypatch.context() as patch:
             patch.setattr(monitor, "has_too_much_unsent", lambda: False)
+            patch.setattr(content_encoder, "RETRY_DELAY", NEVER)
             for number in range(READERS):
                 await stall(registry, connect, number)
-            await until(lambda: len(sizes) >= READERS)
-            reading = asyncio.create_task(read_over_every_protocol(registry, str(READERS)))
-            await until(lambda: len(sizes) >= READERS + 3)
-            assert not reading.done()
-        assert await reading == [make_content(READERS)] * 3
-        assert MAX_UNSENT_BYTES < max(sizes) < MAX_UNSENT_BYTES + 2.1 * SIZE
+            await until(lambda: len(encodings._waiting) + len(monitor.limiter._not_reading) == READERS)
+            assert MAX_UNSENT_BYTES < encodings.cached_bytes < MAX_UNSENT_BYTES + 2.1 * SIZE
+
+            # Other readers are served even while the stalled readers stay connected.
+            patch.setattr(content_encoder, "RETRY_DELAY", 0.01)
+            encodings._check_for_room()
+            assert await read_over_every_protocol(registry, str(READERS)) == [make_content(READERS)] * 3
+        await until(lambda: not (encodings._waiting or encodings.release_sent()))
         assert read_metric_value(registry, "rollbook_connections_closed_total", reason="not_reading") > 0
-    for connection in monitor.limiter:
-        connection.transport.abort()
-    await until(lambda: not encodings.release_sent() and encodings.cached_bytes <= MAX_CACHED_BYTES)
+
+
+async def test_content_that_has_been_read_does_not_count_while_its_connection_stays_open(start):
+    registry = await start(nacos_grpc=True, grpc_port=0)
+    encodings = registry.server.configs.encodings
+    await publish_contents(registry)
+    async with connector() as connect, contextlib.AsyncExitStack() as stack:
+        for number in range(READERS // 2):
+            http = await connect(registry.server.http_port)
+            await http.say(HTTP_READ % number)
+            assert (await http.answer())[0] == 200
+            grpc = await stack.enter_async_context(connected(registry.server.grpc_port))
+            assert (await grpc.ask("ConfigQueryRequest", dataId=str(number), group="G"))[1]["content"]
+            session = await registry.open_raw_session()
+            await session.attach(lease=f"lease-{number}")
+            frame = protocol.SubscribeConfig(id=1, namespace="public", group="G", data_id=str(number))
+            await session.ask(frame, protocol.Config)
+        await until(lambda: not encodings.release_sent() and encodings.cached_bytes <= MAX_CACHED_BYTES)
 
 
 async def test_stalled_readers_of_one_version_count_once(start):
