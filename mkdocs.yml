@@ -90,6 +90,7 @@ nav:
       - guides/spring-boot.md
       - guides/dubbo.md
       - guides/nacos-rolling-updates.md
+      - guides/nacos-traffic.md
       - guides/nacos-startup.md
       - guides/laptops.md
       - guides/migrate-from-nacos.md

@@ -5,7 +5,7 @@ exit status is 1 if a fleet does not return to Rollbook, a list lacks a running 
 r-nacos is only the baseline, so its problems do not affect the exit status.
 
 With --deployment, the server keeps running while the pods of a service that the whole fleet calls are
-replaced. The exit status is then also 1 if the relay setup misses a target relative to r-nacos.
+replaced. The exit status is then also 1 if the relay or zones setup misses a target.
 
 With --publish, a configuration that the whole fleet listens to changes, and then the fleet reconnects. The
 exit status is 1 if a client does not receive the content, or if the direct setup misses a target.
@@ -150,6 +150,11 @@ def _run_deployments(application: str, pods: int, given: argparse.Namespace) -> 
             )
             # Only the relay setup must meet the targets, because r-nacos runs without tokens or an operator.
             has_passed &= is_met or setup != "relay" or given.quick
+    if "zones" in medians and "r-nacos" in medians:
+        verdicts = deployment.compare_with_targets(
+            medians["zones"], medians["r-nacos"], deployment.ZONE_TARGETS
+        )
+        has_passed &= _print_verdicts("zones", verdicts) or given.quick
     return has_passed
 
 

@@ -9,8 +9,9 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+import aiohttp
 import msgspec
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.network.certificates import LOOPBACK, Authority
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
 SETUPS: Final = {
     "production": "Relay, TLS, tokens, sessions, and operator",
+    "zones": "The same, with a zone preference",
     "relay": "Relay and TLS only",
     "direct": "Direct, in plaintext",
     "no-gzip": "Direct, without gzip",
@@ -69,8 +71,8 @@ class Installation:
         self.program = "rollbook_registry.app.cli"
         self.authority = Authority(directory)
         self.operator: Client | None = None
-        self._is_production = setup == "production"
-        self.tls = self.authority.trusted() if setup in {"production", "relay"} else None
+        self._is_production = setup in {"production", "zones"}
+        self.tls = self.authority.trusted() if self._is_production or setup == "relay" else None
         self._key = Key("fleet")
         self.api_server = ApiServer(self._key)
         self._settings = dict(settings)
@@ -173,6 +175,9 @@ class Installation:
             popular_pods: The number of additional pods that provide a service which all other pods call.
         """
         pods = load.make_pods(popular_pods + size)
+        if self.setup == "zones":
+            pods = load.spread_over_zones(pods, popular_pods)
+            await self.request_as_operator("PUT", "settings", {"balancing": {"prefer_zone": 1}})
         if self.tls is None:
             flags += (f"-address=127.0.0.1:{self._grpc_port}",)
         else:
@@ -193,6 +198,16 @@ class Installation:
             await generator.send_command("start")
             yield generator
 
+    async def request_as_operator(self, method: str, route: str, body: object = None) -> Any:
+        """Call a route of the popular service, and return the response."""
+        url = f"https://127.0.0.1:{self.server.port}/services/{load.POPULAR_SERVICE}/{route}"
+        headers = {"Authorization": f"Bearer {self.issue_token('operator', OPERATOR_ACCOUNT)}"}
+        async with aiohttp.ClientSession(headers=headers, raise_for_status=True) as http:
+            query = {"namespace": load.NAMESPACE}
+            return await (
+                await http.request(method, url, params=query, json=body, ssl=self.tls or True)
+            ).json()
+
     def make_report(self, pod: Pod, state: pod_report_format.ReportedState) -> Entry:
         """Return the operator's report for a pod, which counts as created when it is first reported."""
         created = self._creation_times.setdefault(pod.uid, int(time.time()))
@@ -200,6 +215,8 @@ class Installation:
             pod_report_format.CREATED_KEY: str(created),
             pod_report_format.RELAY_KEY: pod_report_format.RELAY_UP,
         }
+        if pod.zone:
+            details |= {pod_report_format.WORKLOAD_KEY: pod.workload, pod_report_format.ZONE_KEY: pod.zone}
         report = pod_report_format.make_pod_report(pod.uid, pod.ip, state)
         return msgspec.structs.replace(
             report,

@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 PROGRAM: Final = ROOT / "build" / "fleet-generator"
 PROFILES: Final = ("spring", "dubbo")
 NAMESPACE: Final = "shop"
+POPULAR_SERVICE: Final = "app-999999"
+ZONES: Final = ("zone-a", "zone-b", "zone-c")
 PODS_PER_APPLICATION: Final = 10
 POLL_INTERVAL: Final = 0.25
 START_POLL_INTERVAL: Final = 0.01
@@ -55,6 +57,8 @@ class Pod(NamedTuple):
     uid: str
     ip: str
     token: str = ""
+    workload: str = ""
+    zone: str = ""
 
 
 def make_pod(number: int) -> Pod:
@@ -64,6 +68,17 @@ def make_pod(number: int) -> Pod:
 
 def make_pods(count: int) -> list[Pod]:
     return [make_pod(number) for number in range(count)]
+
+
+def spread_over_zones(pods: Sequence[Pod], popular_pods: int) -> list[Pod]:
+    """Give each pod the workload of its application, and place each workload evenly in the zones."""
+    return [
+        pod._replace(
+            workload=f"deployment/app-{max(-1, (number - popular_pods) // PODS_PER_APPLICATION) + 1}",
+            zone=ZONES[number % len(ZONES)],
+        )
+        for number, pod in enumerate(pods)
+    ]
 
 
 def build_generator() -> None:

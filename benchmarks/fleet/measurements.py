@@ -82,7 +82,13 @@ async def measure_deployment(
             return {"problems": [f"the fleet did not start; the last error was: {fleet.last_error}"]}
         await asyncio.sleep(given.settle)
         outcome = await deployment.deploy(installation, fleet, idle=given.idle, patience=given.patience)
-    return dataclasses.asdict(outcome) | {"problems": outcome.list_problems()}
+        problems = outcome.list_problems()
+        if setup == "zones":
+            # The figures mean nothing unless the callers have received the full preference.
+            shares = (await installation.request_as_operator("GET", "split-callers"))["shares"]
+            if not shares or any(each["reason"] for each in shares):
+                problems.append(f"not all callers prefer their zone: {shares[:1]}")
+    return dataclasses.asdict(outcome) | {"problems": problems}
 
 
 async def measure_replicas(

@@ -11,7 +11,11 @@ from benchmarks.fleet.installation import SETUPS
 from benchmarks.fleet.stateful_set import DEFAULT_REPLICAS
 from benchmarks.harness import network
 
-DEPLOYMENT_DEFAULTS: Final = {"pods": [1000], "repeat": 3, "setups": ["production", "relay", "r-nacos"]}
+DEPLOYMENT_DEFAULTS: Final = {
+    "pods": [1000],
+    "repeat": 3,
+    "setups": ["production", "zones", "relay", "r-nacos"],
+}
 PUBLISH_DEFAULTS: Final = {"repeat": 3, "setups": ["direct", "no-gzip", "relay", "r-nacos"], "patience": 60.0}
 QUICK: Final = {
     "pods": [100], "popular_pods": 20, "settle": 1.0, "idle": 2.0, "downtime": 1.0, "watch": 2.0,
@@ -32,7 +36,7 @@ def parse_options(description: str | None) -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--pods", type=int, nargs="+", default=[2000], help="the fleet sizes, in multiples of 10")
-    usual_setups = [setup for setup in SETUPS if setup != "no-gzip"]
+    usual_setups = [setup for setup in SETUPS if setup not in {"no-gzip", "zones"}]
     add("--setups", nargs="+", choices=SETUPS, default=usual_setups, help="how the pods connect")
     add("--applications", nargs="+", choices=load.PROFILES, default=["spring"], help="what the pods run")
     add_mode = parser.add_mutually_exclusive_group().add_argument
@@ -99,8 +103,9 @@ def parse_options(description: str | None) -> argparse.Namespace:
         parser.error("--replicas must be between 3 and 9")
     if given.modeled_pods and not given.replicated:
         parser.error("--modeled-pods requires --replicated")
-    if given.publish and ("production" in given.setups or given.profile or given.applications != ["spring"]):
-        parser.error("--publish does not support --profile, --applications, or the production setup")
+    has_operator = not {"production", "zones"}.isdisjoint(given.setups)
+    if given.publish and (has_operator or given.profile or given.applications != ["spring"]):
+        parser.error("--publish does not support --profile, --applications, or the setups with an operator")
     if given.replicated:
         given.setups = ["production"]
     given.saves_results = not given.quick and not given.profile

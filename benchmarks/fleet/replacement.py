@@ -73,7 +73,7 @@ class PodReplacer:
 
     async def _start_pod(self, old: load.Pod) -> load.Pod:
         installation, operator = self._installation, self._installation.operator
-        pod = load.make_pod(self._next_number)
+        pod = load.make_pod(self._next_number)._replace(workload=old.workload, zone=old.zone)
         self._next_number += 1
         async with asyncio.timeout(self._patience):
             if operator is not None:

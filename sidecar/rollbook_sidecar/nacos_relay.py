@@ -77,6 +77,8 @@ class NacosRelay:
             "dubbo": str(settings.nacos_dubbo).lower(),
             "spring": str(settings.nacos_spring).lower(),
         }
+        if settings.nacos_spring and settings.nacos_plain_lists:
+            frameworks["spring"] = "plain"
         pod = {"pod": settings.owner, "ip": settings.ip, "namespace": settings.nacos_namespace}
         self._description = urlencode(pod | frameworks)
         self._started_at = time.monotonic()

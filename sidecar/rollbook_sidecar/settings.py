@@ -130,6 +130,11 @@ class SidecarSettings(SidecarTuning):
         help="Ask for instance lists that make Spring follow traffic splits. The webhook sets this option.",
         hidden=True,
     )
+    nacos_plain_lists: bool = setting(
+        default=False,
+        help="Ask for instance lists without repeated entries. The webhook sets this option.",
+        hidden=True,
+    )
     aliased_ports: tuple[str, ...] = setting(
         (),
         "Comma-separated ports that the relay serves in the same way as --nacos-port. The webhook sets this "

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import shlex
 import textwrap
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 import click
 import msgspec
 
+from rollbook.balance import eligible
 from rollbook.model import ServiceCount, ServiceList
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import ServiceSettings
@@ -36,6 +38,7 @@ from rollbook_cli.services.split import describe_split, format_split
 from rollbook_cli.services.tables_and_states import describe_outage, format_service_state, make_instance_rows
 from rollbook_cli.services.timeline import format_latest_changes, format_suspects
 from rollbook_cli.subcommand_base import api_command
+from rollbook_common.api.caller_shares import SHARE_REASONS
 from rollbook_common.api.failures import POD_PROBLEMS, Failure
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.private_instances import (
@@ -44,6 +47,7 @@ from rollbook_common.api.private_instances import (
     PrivateInstanceReport,
 )
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvents
+from rollbook_common.api.split_callers import SplitCallers
 from rollbook_common.api.timeline import Suspects
 from rollbook_common.program.tables import format_table, make_visible
 from rollbook_common.program.wording import format_count
@@ -122,6 +126,12 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
         suspects = await api.fetch_json(f"{path}/suspects", Suspects)
         if outage or suspects.failure or listed.instances or suspects.latest_changes:
             more["suspects"] = suspects
+    if more["settings"] or more["overrides"]:
+        with contextlib.suppress(RefusedError):
+            callers = await api.fetch_json(f"{path}/split-callers", SplitCallers)
+            if callers.shares:
+                more["nacos_callers"] = callers.shares
+                more["has_more_callers"] = callers.has_more_shares or bool(callers.missing_replicas)
     if (private := await fetch_private_instances(api, name)).instances:
         more["private"] = private
     fields = msgspec.structs.asdict(listed)
@@ -161,6 +171,17 @@ def _format_private_instances(report: PrivateInstanceReport) -> str:
     return "\n".join(map(make_visible, lines))
 
 
+def _format_nacos_callers(found: dict[str, Any]) -> str:
+    lines = []
+    for each in found["nacos_callers"]:
+        share = "" if each.local_share is None else f"{each.local_share:.0%} of its calls stay in their zone."
+        details = " ".join(filter(None, [share, SHARE_REASONS.get(each.reason, each.reason)]))
+        lines.append(f"{' '.join(filter(None, [each.name, each.ip]))}: {details}")
+    if found["has_more_callers"]:
+        lines.append("This list is incomplete, because it is too long or a replica is unreachable.")
+    return "\n".join(map(make_visible, lines))
+
+
 def _format_description(found: dict[str, Any], namespace: str, suspects: str) -> str:
     instances, outage = found["instances"], found["outage"]
     key = ServiceKey(found["namespace"], found["group"], found["service"])
@@ -175,6 +196,9 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
     lines.append(f"State:      {describe_outage(outage) if outage else state}")
     if count.healthy and not (outage or failure):
         lines.append("            This reflects health checks. Rollbook cannot see whether calls succeed.")
+    if any(each.pod_zone for each in instances):
+        zones = Counter(each.zone or "no zone" for each in eligible(instances))
+        lines.append(f"Zones:      {', '.join(f'{zone} ({n})' for zone, n in sorted(zones.items())) or '-'}")
     if outage and outage.instances and not instances:
         lines.append(f"Last known: {', '.join(outage.instances)}")
     overrides = [
@@ -200,6 +224,7 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
         "Private instances": "private" in found and _format_private_instances(found["private"]),
         "Not receiving traffic": "\n".join(make_visible(f"{k}: {v}") for k, v in found["reasons"].items()),
         "Traffic split": format_split(found.get("split", [])),
+        "Nacos callers": "nacos_callers" in found and _format_nacos_callers(found),
         "Settings": settings and format_yaml(settings).rstrip(),
         "Overrides": "\n".join(map(make_visible, overrides)),
         "Events": found["events"] and format_events(found["events"], width=0),

@@ -8,6 +8,7 @@ import msgspec
 
 from rollbook.model.identifiers import ServiceKey
 from rollbook.phrases import gettext_noop
+from rollbook_common.api.caller_shares import CallerShare, ShareReason
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,10 +22,18 @@ MAY_IGNORE_WEIGHTS: Final = "may_ignore_weights"
 NO_SUPPORT: Final = "none"
 UNKNOWN_SUPPORT: Final = "unknown"
 
+REASONS_BY_SUPPORT: Final = {
+    IGNORES_WEIGHTS: ShareReason.NOT_ANNOTATED,
+    MAY_IGNORE_WEIGHTS: ShareReason.GO_SDK,
+    NO_SUPPORT: ShareReason.BRIDGE,
+}
+"""A Nacos client that does not follow splits does not follow other shares either."""
+
 BALANCING_SCOPE: Final = gettext_noop(
-    "The strategy, zone preference, and slow start apply to the sidecar and the Python SDK. They do not "
-    "affect Nacos clients, such as Spring Cloud and Dubbo applications, or callers that use DNS or "
-    "Kubernetes Services. gRPC clients with xDS follow only the zone preference."
+    "The strategy applies only to the sidecar and the Python SDK. The zone preference and slow start also "
+    "reach annotated Spring callers, as repeated entries, so a caller that calls every entry needs the "
+    "annotation rollbook.io/plain-lists. Annotated Dubbo callers and gRPC clients with xDS follow only the "
+    "zone preference, and callers that use DNS or Kubernetes Services follow none of these settings."
 )
 
 
@@ -78,6 +87,8 @@ class SplitCallers(msgspec.Struct, frozen=True, kw_only=True):
         total: The number of these subscribers, including any that are not listed.
         missing_replicas: The replicas that did not respond.
         settled: Whether the registry has completed its initial sync. Until then, clients may still reconnect.
+        shares: How Nacos callers follow the weight overrides, slow start, and zone preference.
+        has_more_shares: Whether a replica has more than the 50 such callers that it lists.
     """
 
     callers: list[SplitCaller]
@@ -85,6 +96,8 @@ class SplitCallers(msgspec.Struct, frozen=True, kw_only=True):
     missing_replicas: list[int]
     settled: bool
     dubbo: DubboSplitReport | None = None
+    shares: list[CallerShare] = []
+    has_more_shares: bool = False
 
 
 def estimate_shares(subsets: Sequence[SubsetShare], support: str) -> dict[str, float]:

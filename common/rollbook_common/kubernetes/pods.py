@@ -20,6 +20,12 @@ NOT_LISTED_KEY: Final = "rollbook.io/not-listed"
 The value is the reason for the exclusion. Annotations cannot set the key, because it contains a slash.
 """
 
+READY_AT_KEY: Final = "rollbook.io/ready-at"
+"""Key in the metadata of the operator's entries and reports for the Unix time at which a pod became ready.
+
+A report has the value ``pending`` while the pod waits for its gate. Instances do not inherit this key.
+"""
+
 FROM_ZONE_KEY: Final = "rollbook.io/cluster-from-zone"
 """Metadata key that marks a pod whose instance cluster is its node's zone, because it has not chosen one."""
 
@@ -77,6 +83,18 @@ def is_pod_ready(pod: Mapping[str, Any]) -> bool:
     if not awaits_readiness_gate(pod):
         return conditions.get("Ready") == "True"
     return conditions.get("ContainersReady") == "True" and are_other_gates_open(pod)
+
+
+def read_ready_time(pod: Mapping[str, Any], *, includes_own_gate: bool) -> int:
+    """Return the Unix time at which a ready pod met its last readiness condition, or 0 if it is unknown."""
+    gates = {gate["conditionType"] for gate in pod["spec"].get("readinessGates") or []}
+    kinds = {"ContainersReady", *(gates if includes_own_gate else gates - {REGISTERED_CONDITION})}
+    times = [
+        int(dt.datetime.fromisoformat(each["lastTransitionTime"]).timestamp())
+        for each in (pod.get("status") or {}).get("conditions") or []
+        if each["type"] in kinds and each["status"] == "True" and each.get("lastTransitionTime")
+    ]
+    return max(times, default=0)
 
 
 def are_other_gates_open(pod: Mapping[str, Any]) -> bool:

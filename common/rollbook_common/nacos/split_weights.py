@@ -1,4 +1,4 @@
-"""Expresses a traffic split as weights, which is the only form that Nacos clients understand.
+"""Expresses traffic splits and other shares as weights, which is the only form that Nacos clients understand.
 
 Weights are small whole numbers, because some clients truncate or reject fractions, and round-robin balancers
 send long runs of requests to instances with large weights. A subset's fraction of the total weight differs
@@ -23,9 +23,10 @@ from rollbook.model.limits import MAX_WEIGHT
 from rollbook.model.traffic_split import compute_shares, exclude_idle_subsets, find_subset, list_percentages
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey
     from rollbook.model.traffic_split import Subset
 
 SPLIT_WEIGHT_KEY: Final = "rollbook.split.weight"
@@ -138,10 +139,17 @@ class SplitWeights:
 
     If the list is limited to some instance clusters, also pass the whole service to `count_service` before
     you call `apply`. All methods accept a list in parts, so that a large list does not block the event loop.
+
+    Args:
+        factors: Multiply the shares of instances within their subsets. The factor of a Dubbo provider applies
+            only to the weight in its metadata.
     """
 
-    def __init__(self, split: Sequence[Subset], *, protected: bool) -> None:
+    def __init__(
+        self, split: Sequence[Subset], *, protected: bool, factors: Mapping[InstanceKey, float] | None = None
+    ) -> None:
         self._split = split
+        self._factors = factors or {}
         self._percentages = list_percentages(split)
         self._protected = protected
         self._subset_of: dict[str, int] = {}
@@ -180,25 +188,35 @@ class SplitWeights:
         for i in instances:
             if i.port != NO_PORT:
                 subset = self._subset_of[i.key] = find_subset(self._split, i)
-                weight = _get_eligible_weight(i, protected=protected)
+                weight, dubbo_weight = self._weigh(i, protected=protected)
                 self._nacos.count(i, subset, weight, is_listed=is_listed)
-                if is_dubbo_provider(i.metadata):
-                    self._dubbo.count(i, subset, weight and _read_dubbo_weight(i), is_listed=is_listed)
+                if dubbo_weight is not None:
+                    self._dubbo.count(i, subset, dubbo_weight, is_listed=is_listed)
+
+    def _weigh(self, instance: Instance, *, protected: bool) -> tuple[float, float | None]:
+        """Return an instance's weight within its subset, and its weight for Dubbo if it is a provider."""
+        weight = instance.weight if instance.enabled and (instance.healthy or protected) else 0.0
+        factor = self._factors.get(instance.key, 1.0)
+        if is_dubbo_provider(instance.metadata):
+            return weight, weight and read_dubbo_weight(instance) * factor
+        return weight * factor, None
 
     def _derive(self, instance: Instance) -> Instance:
         subset, metadata = self._subset_of[instance.key], instance.metadata.copy()
-        eligible_weight = _get_eligible_weight(instance, protected=self._protected)
-        if eligible_weight:
+        eligible_weight, dubbo_weight = self._weigh(instance, protected=self._protected)
+        keeps_weight = dubbo_weight is not None and not self._split
+        if keeps_weight:
+            weight = instance.weight
+        elif eligible_weight:
             weight = float(self._nacos.assign_weight(subset, eligible_weight))
         else:
             # Some clients ignore health, so an unhealthy instance has the smallest weight that keeps it
             # visible to the clients that ask for unhealthy instances.
             weight = float(bool(instance.weight and self._percentages[subset]))
-        if instance.weight:
+        if instance.weight and not keeps_weight:
             metadata[SPLIT_WEIGHT_KEY] = f"{instance.weight}:{weight}"
-        if is_dubbo_provider(metadata):
-            dubbo_weight = self._dubbo.assign_weight(subset, eligible_weight and _read_dubbo_weight(instance))
-            derived = {"weight": str(dubbo_weight)}
+        if dubbo_weight is not None:
+            derived = {"weight": str(self._dubbo.assign_weight(subset, dubbo_weight))}
             if subset in self._dubbo.idle_subsets and not metadata.get("dubbo.tag"):
                 derived["dubbo.tag"] = _IDLE_TAG
             if metadata.get("timestamp", "").isdecimal():
@@ -234,8 +252,12 @@ def make_repeatable(derived: Instance, copies: int) -> Instance:
     return msgspec.structs.replace(derived, weight=1.0, metadata=metadata)
 
 
-def _get_eligible_weight(instance: Instance, *, protected: bool) -> float:
-    return instance.weight if instance.enabled and (instance.healthy or protected) else 0.0
+def mark_copies(instance: Instance, copies: int, weight: float) -> Instance:
+    """Prepare an instance without derived values to be listed ``copies`` times, each with this weight."""
+    metadata = instance.metadata | {_COPIES_KEY: str(copies)}
+    if weight != instance.weight:
+        metadata[SPLIT_WEIGHT_KEY] = f"{instance.weight}:{weight}"
+    return msgspec.structs.replace(instance, weight=weight, metadata=metadata)
 
 
 def is_dubbo_provider(metadata: dict[str, str]) -> bool:
@@ -250,7 +272,7 @@ def is_spring_instance(metadata: dict[str, str]) -> bool:
     return metadata.get("preserved.register.source") == "SPRING_CLOUD"
 
 
-def _read_dubbo_weight(instance: Instance) -> int:
+def read_dubbo_weight(instance: Instance) -> int:
     """Return the weight that Dubbo consumers would give a provider if there were no split."""
     metadata = instance.metadata
     if metadata.get("disabled", "").lower() == "true" or metadata.get("enabled", "").lower() == "false":

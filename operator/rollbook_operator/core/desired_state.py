@@ -23,6 +23,7 @@ from rollbook_common.kubernetes.pods import (
     is_pod_ready,
     is_terminating,
     pod_addresses,
+    read_ready_time,
 )
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.excluded_pods import (
@@ -321,6 +322,7 @@ def _compute_entries(
         owner=metadata["uid"],
         kubernetes_namespace=metadata["namespace"],
         ready=is_pod_ready(pod),
+        ready_at=read_ready_time(pod, includes_own_gate=False),
         probed=lambda port: has_readiness_probe(pod, port),
     )
     entries = {

@@ -78,6 +78,7 @@ SIDECAR_RESOURCES: Final = f"{PREFIX}sidecar-resources"
 SIDECAR_SETTINGS: Final = f"{PREFIX}sidecar-settings"
 NACOS_CLIENT: Final = f"{PREFIX}nacos-client"
 WAIT_FOR_REGISTRY: Final = f"{PREFIX}wait-for-registry"
+PLAIN_LISTS: Final = f"{PREFIX}plain-lists"
 XDS: Final = f"{PREFIX}xds"
 GRPC_PORT: Final = f"{PREFIX}grpc-port"
 CONFIGS: Final = f"{PREFIX}configs"
@@ -179,6 +180,7 @@ class PodConfig:
         nacos_clients: The frameworks through which the application registers itself or calls services.
         wait_for_registry: Whether a Nacos application waits for the registry before it starts. If ``None``,
             it waits unless the sidecar may need a regular container, such as a mesh proxy, to connect.
+        plain_lists: Whether a Spring application receives instance lists without repeated entries.
         xds: Whether the sidecar serves xDS to the pod's gRPC clients.
         configs: Configurations to mount as files, in the syntax that the sidecar expects.
         configs_path: Mount path of the configuration files in the application's containers.
@@ -212,6 +214,7 @@ class PodConfig:
     sidecar_settings: Mapping[str, str] = dataclasses.field(default_factory=dict)
     nacos_clients: frozenset[str] = frozenset()
     wait_for_registry: bool | None = None
+    plain_lists: bool = False
     xds: bool = False
     configs: tuple[str, ...] = ()
     configs_path: str = DEFAULT_CONFIGS_PATH
@@ -378,6 +381,7 @@ _FORMATS: Final = {
         "nacos_clients", parse_nacos_clients, "spring, dubbo, other, or a list such as spring,dubbo"
     ),
     WAIT_FOR_REGISTRY: _Format("wait_for_registry", _parse_bool, '"true" or "false"'),
+    PLAIN_LISTS: _Format("plain_lists", _parse_bool, '"true" or "false"'),
     XDS: _Format("xds", _parse_bool, '"true" or "false"'),
     CONFIGS: _Format("configs", _parse_configs, mount_options.ACCEPTED_CONFIG_FILES),
     CONFIGS_PATH: _Format(

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import ipaddress
 import re
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model import Entry, check_entry, identifiers, limits
@@ -16,7 +19,7 @@ from rollbook_common.kubernetes.extra_services import (
     parse_extra_services,
 )
 from rollbook_common.kubernetes.pod_namespace import read_namespace_annotation, read_sidecar_environment
-from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
+from rollbook_common.kubernetes.pods import FROM_ZONE_KEY, READY_AT_KEY
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
 
@@ -137,6 +140,7 @@ def create_entries(
     heartbeat_ports: frozenset[int],
     probed: Callable[[int], bool],
     kubernetes_namespace: str = "",
+    ready_at: int = 0,
 ) -> tuple[Entry, ...]:
     """Create one entry for each port.
 
@@ -180,6 +184,10 @@ def create_entries(
             result.append(check_entry(entry))
         except Problem as problem:
             raise InvalidAnnotationsError(_to_annotation_problem(problem, entry)) from None
+        if ready and ready_at:
+            timed = msgspec.structs.replace(entry, metadata=entry.metadata | {READY_AT_KEY: str(ready_at)})
+            with contextlib.suppress(Problem):  # A pod whose metadata is at the limit has no slow start.
+                result[-1] = check_entry(timed)
     return tuple(result)
 
 

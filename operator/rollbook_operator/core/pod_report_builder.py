@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from rollbook.model.identifiers import DEFAULT_CLUSTER
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.pod_namespace import read_sidecar_environment
+from rollbook_common.kubernetes.pod_owners import find_workload
 from rollbook_common.kubernetes.pod_report_format import (
     CREATED_KEY,
     RELAY_DOWN,
@@ -18,23 +20,30 @@ from rollbook_common.kubernetes.pod_report_format import (
     RELAY_UP,
     SHORT_CACHE_KEY,
     STARTED_KEY,
+    WORKLOAD_KEY,
+    ZONE_KEY,
     ReportedState,
     make_pod_report,
 )
 from rollbook_common.kubernetes.pods import (
+    READY_AT_KEY,
     are_other_gates_open,
+    awaits_readiness_gate,
     count_restarts,
     is_pod_ready,
     is_terminating,
     pod_addresses,
+    read_ready_time,
 )
 from rollbook_operator.core.application_containers import list_application_candidates
 from rollbook_operator.core.pod_annotations import (
+    CLUSTER,
     LINGER,
     NACOS_CLIENT,
     parse_annotations,
     parse_nacos_clients,
 )
+from rollbook_operator.core.pod_entries import cluster_from_zone
 from rollbook_operator.core.spring_cache_detection import has_short_cache
 
 if TYPE_CHECKING:
@@ -120,12 +129,21 @@ def _list_start_times(pod: Mapping[str, Any]) -> Iterator[int]:
             yield int(dt.datetime.fromisoformat(started_at).timestamp())
 
 
-def create_pod_reports(pod: Mapping[str, Any], state: ReportedState) -> list[Entry]:
+def create_pod_reports(pod: Mapping[str, Any], state: ReportedState, node_zone: str = "") -> list[Entry]:
     metadata = pod["metadata"]
     details = {CREATED_KEY: str(int(read_timestamp(pod, "creationTimestamp")))}
     # After a container restart, the registry keeps the pod drained until the operator publishes a newer
     # report. Including the restart count ensures that every restart produces one.
     details["restarts"] = str(count_restarts(pod))
+    details[WORKLOAD_KEY] = find_workload(metadata)[0]
+    # The zone has the same form as the instance cluster of a pod that the operator registers.
+    cluster = (metadata.get("annotations") or {}).get(CLUSTER, DEFAULT_CLUSTER).strip()
+    zone = cluster_from_zone(node_zone if cluster == DEFAULT_CLUSTER else cluster)
+    if zone != DEFAULT_CLUSTER:
+        details[ZONE_KEY] = zone
+    if state is ReportedState.READY and (ready_at := read_ready_time(pod, includes_own_gate=True)):
+        # Without a probe, the containers are ready long before the application registers and the gate opens.
+        details[READY_AT_KEY] = "pending" if awaits_readiness_gate(pod) else str(ready_at)
     if has_short_cache(pod["spec"]):
         details[SHORT_CACHE_KEY] = "true"
     if RELAY_PORT_VARIABLE in (read_sidecar_environment(pod) or {}):

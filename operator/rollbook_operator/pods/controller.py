@@ -415,7 +415,7 @@ class PodController:
         awaits_gate = desired.awaits_gate and not known.gate_opened
         known.is_undecided = (awaits_gate or is_excluded) and not is_decided
         known.awaits_gate = awaits_gate and is_decided
-        self._update_nacos_pod(observed.pod, known, desired)
+        self._update_nacos_pod(observed.pod, known, desired, zone)
         self._update_selected(known, selection and selection.describe_result(desired))
         self._update_entries(changes, known, desired, reconciling=observed.reconciling, queued_at=queued_at)
         self._finish_if_confirmed(uid)
@@ -454,11 +454,13 @@ class PodController:
             self._event_recorder.record_event(regarding, reason="SelfRegistered", note=note, is_warning=True)
         known.exclusion_warning = note
 
-    def _update_nacos_pod(self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState) -> None:
+    def _update_nacos_pod(
+        self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState, zone: str
+    ) -> None:
         # If the operator does not register the pod, the gate must wait for the application to register
         # itself. The reporter then takes over the gate from this controller.
         awaits_application = known.awaits_gate and desired.reason != "registered"
-        is_reported = self._nacos_pods.update_pod(pod, awaits_gate=awaits_application)
+        is_reported = self._nacos_pods.update_pod(pod, awaits_gate=awaits_application, zone=zone)
         if is_reported and awaits_application:
             known.awaits_gate = False
 

@@ -119,7 +119,7 @@ class NacosPodReporter:
         self._unsent: list[Entry] = []
         self._barrier_slots = asyncio.Semaphore(MAX_CONCURRENT_BARRIERS)
 
-    def update_pod(self, pod: Mapping[str, Any], *, awaits_gate: bool) -> bool:
+    def update_pod(self, pod: Mapping[str, Any], *, awaits_gate: bool, zone: str = "") -> bool:
         """Update a pod's reports. Return whether this reporter tracks the pod and will open its gate."""
         metadata = pod["metadata"]
         uid, namespace, name = metadata["uid"], metadata["namespace"], metadata["name"]
@@ -139,7 +139,9 @@ class NacosPodReporter:
         known.was_ready |= state is ReportedState.READY or has_lost_readiness(pod)
         if state is ReportedState.UNREADY and not known.was_ready:
             state = ReportedState.STARTING
-        self._set_reports(known, [check_local_entry(report) for report in create_pod_reports(pod, state)])
+        self._set_reports(
+            known, [check_local_entry(report) for report in create_pod_reports(pod, state, zone)]
+        )
         if not awaits_gate or state is not ReportedState.READY:
             known.gate_since = None
         elif known.gate_since is None:

@@ -354,6 +354,7 @@ class RegistryServer(RegistryComponents):
         nacos_context = self.nacos_context = NacosContext.create_nacos_context(
             self.api, self.record_writer, self.configs, ref_times
         )
+        self._start_task(nacos_context.service_info_cache.shares.keep_plans_current(), "share plans")
         nacos_authenticator = NacosAuthenticator(self.logins, authenticator)
         relays = RelayServer(nacos_context, authenticator, self.revocations)
         self._stack.callback(relays.close)

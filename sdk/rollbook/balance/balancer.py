@@ -215,7 +215,7 @@ class Balancer:
                 local_share = compute_local_share(members, all_members, zone, sufficient_share)
                 local, remote = compute_zone_factors(members, zone, local_share)
                 for i in members:
-                    factors[i.key] = factors.get(i.key, 1.0) * (local if i.cluster == zone else remote)
+                    factors[i.key] = factors.get(i.key, 1.0) * (local if i.is_in_zone(zone) else remote)
         return factors
 
     def _create_strategy(self, name: str | None) -> Strategy:

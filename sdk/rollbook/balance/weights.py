@@ -120,14 +120,13 @@ def compute_local_share(
     """Return the fraction of requests, from 0 to 1, that should stay in the caller's zone.
 
     All requests stay local if at least ``sufficient_share`` of the zone's weight is eligible. Below that
-    level, traffic spills over to other zones proportionally, as it does with Envoy's priority levels. An
-    instance's zone is its instance cluster.
+    level, traffic spills over to other zones proportionally, as it does with Envoy's priority levels.
     """
-    total = sum(i.weight for i in all_instances if i.cluster == zone and i.enabled)
-    local = sum(i.weight for i in eligible_instances if i.cluster == zone)
+    total = sum(i.weight for i in all_instances if i.is_in_zone(zone) and i.enabled)
+    local = sum(i.weight for i in eligible_instances if i.is_in_zone(zone))
     if not local:
         return 0.0
-    if all(i.cluster == zone for i in eligible_instances):
+    if all(i.is_in_zone(zone) for i in eligible_instances):
         return 1.0
     return min(1.0, local / (total * sufficient_share))
 
@@ -138,7 +137,7 @@ def compute_zone_factors(
     """Return the weight multipliers for local and remote instances that achieve ``local_share``."""
     if local_share in {0.0, 1.0}:
         return local_share, 1.0 - local_share
-    local = sum(i.weight for i in eligible_instances if i.cluster == zone)
+    local = sum(i.weight for i in eligible_instances if i.is_in_zone(zone))
     total = sum(i.weight for i in eligible_instances)
     return local_share * total / local, (1.0 - local_share) * total / (total - local)
 

@@ -153,6 +153,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, kw_only=True):
         ready: Whether Kubernetes considers the pod ready. True if readiness is unknown.
         alive: Whether heartbeats are arriving and health checks are passing.
         unconfirmed: Whether the publisher has stopped reporting, so that this is only the last known state.
+        pod_zone: Zone of the pod, if its application has registered the instance through a Nacos client.
     """
 
     key: InstanceKey
@@ -169,6 +170,16 @@ class Instance(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     instance_id: str = ""
     owner: str = ""
     metadata: dict[str, str] = {}
+    pod_zone: str | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def zone(self) -> str:
+        """The zone of the pod, or else the instance cluster. It is empty if neither is known."""
+        return self.pod_zone or ("" if self.cluster == DEFAULT_CLUSTER else self.cluster)
+
+    def is_in_zone(self, zone: str) -> bool:
+        """Return whether a caller's zone is the instance cluster or the zone of the pod."""
+        return zone in {self.cluster, self.pod_zone}
 
     @property
     def url_host(self) -> str:

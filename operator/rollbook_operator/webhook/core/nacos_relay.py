@@ -60,6 +60,7 @@ def plan_relay(
         RELAY_PORT_VARIABLE: str(RELAY_PORT),
         "ROLLBOOK_NACOS_DUBBO": "true" if "dubbo" in config.nacos_clients else "",
         "ROLLBOOK_NACOS_SPRING": "true" if "spring" in config.nacos_clients else "",
+        "ROLLBOOK_NACOS_PLAIN_LISTS": "true" if config.plain_lists else "",
         "ROLLBOOK_ALIASED_PORTS": ",".join(map(str, redirection.ports)),
         "ROLLBOOK_WATCHED_SERVERS": ",".join(map(str, redirection.remaining)),
     }

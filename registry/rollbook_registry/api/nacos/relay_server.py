@@ -121,13 +121,15 @@ class RelayServer:
         # If configurations are disabled, an interrupted application cannot have missed any.
         if uid and self._serves_configs and PERIODS_FIELD in fields:
             self._pods.record_interruptions(uid, fields[PERIODS_FIELD])
-        runs_spring = fields.get("spring") == "true"
+        runs_spring, is_plain = fields.get("spring") == "true", fields.get("spring") == "plain"
         namespace = check_namespace(fields.get("namespace", DEFAULT_NAMESPACE), f"{CLIENT_HEADER} namespace")
         if not identity.application_pod:
             self._registry.catalog.overloads.has_anonymous_relays = True
             reported = self._pods.index.find_pod(uid)
             name = reported.full_name if reported else ""
-            return RelayedPod(uid, name, ip, None, self._pods, started_at, runs_spring, namespace=namespace)
+            return RelayedPod(
+                uid, name, ip, None, self._pods, started_at, runs_spring, (), namespace, is_plain
+            )
         lasting = identity._replace(expires=0.0, runs_dubbo=fields.get("dubbo") == "true")
         # The source address is not the pod's if there is a proxy or NAT in between. Ask the API server in
         # that case, so that the pod can register even while the operator is down.
@@ -138,7 +140,7 @@ class RelayServer:
         if claimed in known:
             ip = claimed
         return RelayedPod(
-            uid, identity.name, ip, lasting, self._pods, started_at, runs_spring, known, namespace
+            uid, identity.name, ip, lasting, self._pods, started_at, runs_spring, known, namespace, is_plain
         )
 
     def _close_fenced_pods(self, event: PodsEnded) -> None:

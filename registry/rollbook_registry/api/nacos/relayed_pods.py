@@ -39,6 +39,8 @@ class RelayedPod(NamedTuple):
         identity: The identity for all requests on the connection. It is ``None`` if the sidecar did not
             authenticate with a pod token, in which case the application must log in itself.
         runs_spring: Whether the pod's ``rollbook.io/nacos-client`` annotation includes ``spring``.
+        has_plain_lists: Whether a Spring pod has opted out of repeated entries. If so, ``runs_spring`` is
+            false.
         known_addresses: The pod's addresses according to the API server, if the registry had to look them up.
         namespace: The namespace that the default Nacos namespace stands for on this connection. The sidecar
             chooses it, which grants nothing, because permissions are checked afterward.
@@ -53,6 +55,7 @@ class RelayedPod(NamedTuple):
     runs_spring: bool = False
     known_addresses: tuple[str, ...] = ()
     namespace: str = DEFAULT_NAMESPACE
+    has_plain_lists: bool = False
 
     @property
     def is_restricted(self) -> bool:

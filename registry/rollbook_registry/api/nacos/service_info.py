@@ -21,6 +21,7 @@ import xxhash
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT
 from rollbook.model.protect_threshold import reaches_threshold
+from rollbook_common.api.caller_shares import ShareReason
 from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
 from rollbook_common.nacos.split_weights import SplitWeights, pad_dubbo_timestamp
 from rollbook_common.nacos_client.copy_marks import is_native
@@ -32,16 +33,18 @@ from rollbook_registry.api.nacos.instance_normalization import (
     client_spelled_ip,
     simple_instance_id,
 )
-from rollbook_registry.api.nacos.spring_splits import repeat_entries
+from rollbook_registry.api.nacos.shares.planner import SharePlanner
+from rollbook_registry.api.nacos.shares.plans import DEFAULT_AUDIENCE, Audience
+from rollbook_registry.api.nacos.shares.repeated_entries import repeat_by_factors, repeat_entries
 from rollbook_registry.api.serving.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.naming.model.overrides import instance_ref
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator, Sequence
+    from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 
     from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
@@ -115,8 +118,16 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     healthy_only: bool = False
     # Bridges receive every instance, because a bridge would treat an omitted copy as lost.
     is_for_bridge: bool = False
-    is_for_spring: bool = False  # see `spring_splits`
+    is_for_spring: bool = False  # see `shares.repeated_entries`
     placeholder: Placeholder = Placeholder.NONE
+    audience: Audience = DEFAULT_AUDIENCE
+
+    @property
+    def zone_obstacle(self) -> ShareReason | None:
+        """Why the list has no zone factor. With Nacos 1.x, lookups and UDP pushes could disagree about it."""
+        if self.transport is not NacosTransport.GRPC:
+            return ShareReason.HTTP
+        return ShareReason.CLUSTER_FILTER if self.clusters else None
 
     def select_instances(self, instances: Iterable[Instance]) -> list[Instance]:
         clusters, healthy_only = service_names.parse_cluster_filter(self.clusters), self.healthy_only
@@ -175,6 +186,19 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     def __init__(self, context: ApiContext, ref_times: LastRefTimes) -> None:
         super().__init__(context)
         self._ref_times = ref_times
+        self.shares = SharePlanner(context.registry, self._select_plain_list)
+
+    def _select_plain_list(self, key: ServiceKey) -> tuple[list[Instance], bool]:
+        service = self._registry.catalog.get_service(key)
+        instances = list(service.instances.values()) if service else []
+        return finish_steps(self._filter_instances(key, self.default_query, instances))
+
+    def adapt_to_pod(self, key: ServiceKey, query: ServiceInfoQuery, uid: str) -> ServiceInfoQuery:
+        """Return the query of a relayed pod for the current version of a service."""
+        audience = self.shares.find_audience(
+            key, uid, is_spring=query.is_for_spring, follows_zone=query.zone_obstacle is None
+        )
+        return query if audience is query.audience else msgspec.structs.replace(query, audience=audience)
 
     def encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> bytes:
         return _encode(self.build_service_info(key, query))
@@ -224,6 +248,22 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         service = self._registry.catalog.get_service(key)
         settings = self._registry.catalog.durable_records.subscriber_settings(key)
         instances = list(service.instances.values()) if service else []
+        plan = None if query.is_for_bridge else self.shares.find_plan(key)
+        shown, protected = yield from self._filter_instances(key, query, instances)
+        factors = plan.compute_factors(query.audience, is_spring=query.is_for_spring) if plan else {}
+        if plan and factors and query.is_for_spring and not (plan.is_dubbo or settings.balancing.split):
+            weights = dict.fromkeys(plan.overrides, plan.usual_weight)
+            yield from (b"" for _ in repeat_by_factors(shown, factors, weights, protected=protected))
+        elif factors or settings.balancing.split:
+            steps = _derive_weights(shown, instances, query, settings, factors, protected=protected)
+            yield from (b"" for _ in steps)
+        return shown or query.make_placeholders(instances), protected
+
+    def _filter_instances(
+        self, key: ServiceKey, query: ServiceInfoQuery, instances: list[Instance]
+    ) -> Generator[bytes, None, tuple[list[Instance], bool]]:
+        service = self._registry.catalog.get_service(key)
+        settings = self._registry.catalog.durable_records.subscriber_settings(key)
         has_unhealthy = service is not None and service.healthy < len(instances)
         shown = yield from select_in_parts(instances, query.select_instances)
         protected = _is_protected_in_nacos(shown, settings.protect_threshold)
@@ -232,9 +272,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
             protected = _is_protected_in_nacos(shown, settings.protect_threshold)
         if has_unhealthy and not (protected or query.is_for_bridge):
             yield from (b"" for _ in self._omit_unready(key, shown))
-        if settings.balancing.split:
-            yield from (b"" for _ in _apply_split(shown, instances, query, settings, protected=protected))
-        return shown or query.make_placeholders(instances), protected
+        return shown, protected
 
     def build_service_info(self, key: ServiceKey, query: ServiceInfoQuery) -> ServiceInfo:
         """Build the instance list of a service. An unknown service has an empty list."""
@@ -364,16 +402,17 @@ def digest_encoded_list(data: bytes | bytearray) -> int:
     return digest.intdigest()
 
 
-def _apply_split(
+def _derive_weights(
     shown: list[Instance],
     instances: Sequence[Instance],
     query: ServiceInfoQuery,
     settings: SubscriberSettings,
+    factors: Mapping[InstanceKey, float],
     *,
     protected: bool,
 ) -> Steps[None]:
     """Give derived weights to the instances in `shown`, which `query` has selected from `instances`."""
-    weights = SplitWeights(settings.balancing.split or (), protected=protected)
+    weights = SplitWeights(settings.balancing.split or (), protected=protected, factors=factors)
     if query.clusters:
         any_cluster, service_wide = msgspec.structs.replace(query, clusters=""), []
         for part in split_into_steps(instances):
@@ -392,7 +431,7 @@ def _apply_split(
         shown.extend([i for i in weights.apply(part) if query.is_for_bridge or not weights.should_omit(i)])
         yield
     if query.is_for_spring:
-        yield from repeat_entries(shown, settings.balancing.split or (), protected=protected)
+        yield from repeat_entries(shown, settings.balancing.split or (), factors, protected=protected)
 
 
 def _is_protected_in_nacos(instances: list[Instance], threshold: float | None) -> bool:

@@ -18,7 +18,12 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
-from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, MAY_IGNORE_WEIGHTS
+from rollbook_common.api.split_callers import (
+    FULL_SUPPORT,
+    IGNORES_WEIGHTS,
+    MAY_IGNORE_WEIGHTS,
+    REASONS_BY_SUPPORT,
+)
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.client_kinds import find_client_kind
@@ -204,8 +209,16 @@ class NacosUdpSubscribers:
             elif not query.is_for_spring and self._is_spring_caller(subscription.address, key):
                 support = IGNORES_WEIGHTS
             is_private = bool(machine and self._lists.list_private_hosts(key, query, machine))
+            share = self._lists.shares.describe_caller(
+                key,
+                "",
+                (progress.name, progress.ip),
+                is_spring=query.is_for_spring,
+                ignores_weights=REASONS_BY_SUPPORT.get(support),
+                ignores_zone=query.zone_obstacle,
+            )
             yield ClientSubscription(
-                service=key, progress=progress, split_support=support, is_private=is_private
+                service=key, progress=progress, split_support=support, is_private=is_private, share=share
             )
 
     def _is_spring_caller(self, ip: str, key: ServiceKey) -> bool:

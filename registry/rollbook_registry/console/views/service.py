@@ -207,7 +207,7 @@ def build_service_view(
         wanted=wanted,
         instances=len(instances),
         healthy=healthy,
-        clusters=sorted({i.cluster for i in instances}),
+        clusters=sorted({i.pod_zone or i.cluster for i in instances}),
         checked_clusters=sorted(
             {i.cluster for i in instances if not i.ephemeral}
             | set(stored.clusters if stored is not None else ())

@@ -6,6 +6,8 @@ import heapq
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook_common.api.caller_shares import SHARE_REASONS, CallerShare, sort_caller_shares
+from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.discovery.subscriptions.subscriber_reports import CallerCount, subscriber_order
 
 if TYPE_CHECKING:
@@ -35,6 +37,7 @@ class SubscriberView(NamedTuple):
         current: The number of subscribers that have the current instance list.
         callers: The services that account for the most subscribers.
         split_callers: Some of the ``split_caller_count`` subscribers that may not follow a traffic split.
+        shares: How Nacos callers follow the weight overrides, slow start, and zone preference.
         replicas: The total number of replicas.
         silent_replicas: The replicas that did not respond. Their subscribers are not included.
     """
@@ -45,8 +48,13 @@ class SubscriberView(NamedTuple):
     callers: list[CallerCount]
     split_callers: list[SplitCaller]
     split_caller_count: int
+    shares: list[CallerShare]
+    has_more_shares: bool
     replicas: int
     silent_replicas: list[int]
+
+    def explain_share(self, share: CallerShare) -> str:
+        return gettext(SHARE_REASONS[share.reason]) if share.reason in SHARE_REASONS else share.reason
 
 
 def combine_reports(reports: Mapping[int, SubscriberReport | None]) -> SubscriberView:
@@ -66,6 +74,8 @@ def combine_reports(reports: Mapping[int, SubscriberReport | None]) -> Subscribe
         callers=[CallerCount(service, count) for service, count in callers.most_common(MAX_CALLERS)],
         split_callers=[each for report in answered.values() for each in report.split_callers][:MAX_CALLERS],
         split_caller_count=sum(report.split_caller_count for report in answered.values()),
+        shares=sort_caller_shares(each for report in answered.values() for each in report.shares),
+        has_more_shares=any(report.has_more_shares for report in answered.values()),
         replicas=len(reports),
         silent_replicas=sorted(reports.keys() - answered.keys()),
     )

@@ -67,7 +67,7 @@ def compute_request_shares(
         if settings.balancing.prefer_zone and zone:
             local_share = compute_local_share(fit, members, zone, settings.balancing.prefer_zone)
             inside, outside = compute_zone_factors(fit, zone, local_share)
-        weights = {i.key: i.weight * (inside if i.cluster == zone else outside) for i in fit}
+        weights = {i.key: i.weight * (inside if i.is_in_zone(zone) else outside) for i in fit}
         if strategy in _UNWEIGHTED:
             weights = {key: float(weight > 0) for key, weight in weights.items()}
         total = sum(weights.values())

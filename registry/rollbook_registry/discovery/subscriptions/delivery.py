@@ -230,7 +230,8 @@ class ListDelivery:
         if service is not None and service.private:
             data = subscriber.encode_private_push(topic.key, self._frames.format_revision(version))
         if data is None:
-            data = self._frames.encode_list(topic, topic.key, service, base_version, subscriber.encoding)
+            encoding = subscriber.find_encoding(topic.key)
+            data = self._frames.encode_list(topic, topic.key, service, base_version, encoding)
         if data is None:
             subscription.sent_version = QUEUED_VERSION
             self._large_lists.add_subscription(subscription)
@@ -254,7 +255,7 @@ class ListDelivery:
 
     def _encode_large_list(self, subscription: Subscription) -> Steps[tuple[int, bytes]]:
         topic, subscriber = subscription.topic, subscription.subscriber
-        service, subprotocol = self._get_service(topic.key), subscriber.encoding.subprotocol
+        service, subprotocol = self._get_service(topic.key), subscriber.find_encoding(topic.key).subprotocol
         return self._frames.encode_large_list(
             topic, topic.key, service, subprotocol, subscriber.encode_large_list
         )

@@ -70,11 +70,12 @@ class LargeListQueue:
     def _serve_batches(self) -> Steps[None]:
         while self._waiting:
             first = next(iter(self._waiting))
-            subprotocol = first.subscriber.encoding.subprotocol
+            key = first.topic.key
+            subprotocol = first.subscriber.find_encoding(key).subprotocol
             self._batch = {
                 other: self._waiting.pop(other)
                 for other in first.topic.subscriptions
-                if other in self._waiting and other.subscriber.encoding.subprotocol == subprotocol
+                if other in self._waiting and other.subscriber.find_encoding(key).subprotocol == subprotocol
             }
             version, data = yield from self._encode(first)
             while self._batch:

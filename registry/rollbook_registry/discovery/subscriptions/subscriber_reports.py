@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from rollbook.model.identifiers import ServiceKey  # msgspec needs this at runtime
+from rollbook_common.api.caller_shares import CallerShare, sort_caller_shares
 from rollbook_common.api.split_callers import FULL_SUPPORT, UNKNOWN_SUPPORT, SplitCaller
 
 if TYPE_CHECKING:
@@ -50,13 +51,15 @@ class CallerCount(NamedTuple):
 class ClientSubscription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A service that a client subscribes to, and the delivery state.
 
-    ``is_private`` means that the list is private. Only UDP subscriptions set it and ``split_support``.
+    ``is_private`` means that the list is private. Only UDP subscriptions set it, ``split_support``, and
+    ``share``.
     """
 
     service: ServiceKey
     progress: SubscriberProgress
     split_support: str = FULL_SUPPORT
     is_private: bool = False
+    share: CallerShare | None = None
 
 
 class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +78,8 @@ class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True):
     callers: list[CallerCount] = []
     split_callers: list[SplitCaller] = []
     split_caller_count: int = 0
+    shares: list[CallerShare] = []
+    has_more_shares: bool = False
 
 
 class SubscriberReporter:
@@ -99,7 +104,14 @@ class SubscriberReporter:
         report = summarize_subscribers([*self._iterate_progress(key), *others], limit)
         found = list(self._iterate_split_callers(key))
         listed = heapq.nsmallest(limit, found, key=lambda c: (c.support == UNKNOWN_SUPPORT, c.name, c.ip))
-        return msgspec.structs.replace(report, split_callers=listed, split_caller_count=len(found))
+        shares = sort_caller_shares(filter(None, self._iterate_shares(key)))
+        return msgspec.structs.replace(
+            report,
+            split_callers=listed,
+            split_caller_count=len(found),
+            shares=shares[:limit],
+            has_more_shares=len(shares) > limit,
+        )
 
     def count_callers(self, key: ServiceKey) -> int:
         """Count the clients that depend on a service's shared instances.
@@ -170,6 +182,11 @@ class SubscriberReporter:
         for udp in self._describe_udp_subscriptions(key, ""):
             if udp.split_support != FULL_SUPPORT:
                 yield SplitCaller(name=udp.progress.name, ip=udp.progress.ip, support=udp.split_support)
+
+    def _iterate_shares(self, key: ServiceKey) -> Iterator[CallerShare | None]:
+        topic = self._topics.get(key)
+        yield from (each.subscriber.describe_share(key) for each in (topic.subscriptions if topic else ()))
+        yield from (each.share for each in self._describe_udp_subscriptions(key, ""))
 
     def _iterate_progress(self, key: ServiceKey) -> Iterator[SubscriberProgress]:
         topic = self._topics.get(key)

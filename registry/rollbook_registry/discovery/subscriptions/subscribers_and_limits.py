@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook.patterns import Pattern
+    from rollbook_common.api.caller_shares import CallerShare
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.subscriptions.list_frames import ListEncoding
     from rollbook_registry.naming.model.service_filter import ServiceFilter
@@ -83,6 +84,10 @@ class Subscriber:
     def send_frame(self, data: bytes) -> None:
         raise NotImplementedError
 
+    def find_encoding(self, _key: ServiceKey, /) -> ListEncoding:
+        """Return the encoding for the current version of a service."""
+        return self.encoding
+
     def encode_private_push(self, _key: ServiceKey, _revision: str, /) -> bytes | None:
         """Return a frame with this subscriber's private instances, or ``None`` to send the shared list."""
         return None
@@ -116,6 +121,10 @@ class Subscriber:
     def describe_split_support(self, _: ServiceKey, /) -> str:
         """Return how far the client follows traffic splits, as a value of ``SplitCaller.support``."""
         return FULL_SUPPORT
+
+    def describe_share(self, _: ServiceKey, /) -> CallerShare | None:
+        """Return how a Nacos client follows the shares of a service, if there is anything to report."""
+        return None
 
     def list_registered_services(self) -> Iterable[ServiceKey]:
         """Return the services in which the client has registered instances."""

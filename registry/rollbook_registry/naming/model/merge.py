@@ -41,7 +41,7 @@ from rollbook.model.digest import format_digest
 from rollbook.model.identifiers import InstanceKey, ServiceKey, format_instance_key
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.api.bridge_report import ORIGIN_KEY
-from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, READY_AT_KEY
 from rollbook_registry.naming.model.leases import LeaseEntry, LeaseKind
 
 if TYPE_CHECKING:
@@ -356,6 +356,9 @@ def make_instance(
     lease_entry: LeaseEntry, *, alive: bool, ready: bool = True, unconfirmed: bool = False
 ) -> Instance:
     entry = lease_entry.entry
+    metadata = entry.metadata
+    if READY_AT_KEY in metadata:
+        metadata = {name: value for name, value in metadata.items() if name != READY_AT_KEY}
     return Instance(
         key=format_instance_key(ip=entry.ip, port=entry.port, cluster=entry.cluster, owner=entry.owner),
         ip=entry.ip,
@@ -370,7 +373,7 @@ def make_instance(
         ephemeral=entry.ephemeral,
         instance_id=entry.instance_id or f"{entry.service}:{entry.port}:{entry.owner or entry.ip}",
         owner=entry.owner,
-        metadata=entry.metadata,
+        metadata=metadata,
     )
 
 

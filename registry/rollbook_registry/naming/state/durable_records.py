@@ -6,6 +6,7 @@ the change.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -51,6 +52,8 @@ class DurableRecords:
         self.namespaces = self.of_kind(NAMESPACES)
         self.overrides_by_port: dict[tuple[str, ServiceKey, int], set[EntryRef]] = {}
         """The keys of the overrides that belong to pods, indexed by pod UID, service, and port."""
+        self.override_weights: dict[ServiceKey, Counter[float]] = {}
+        """The weights that the overrides of each service set."""
         self.service_metadata_size = 0
         """Total size of the metadata of all services, in bytes."""
         self.override_metadata_size = 0
@@ -88,6 +91,11 @@ class DurableRecords:
         """Store or delete an override, update the index and the total size, and return the old override."""
         previous = self.set_record(OVERRIDES, ref, override)
         self.override_metadata_size += override_size(override) - override_size(previous)
+        weights = self.override_weights.pop(ref.service_key, Counter())
+        weights.update([override.weight] if override and override.weight is not None else [])
+        weights -= Counter([previous.weight] if previous and previous.weight is not None else [])
+        if weights:
+            self.override_weights[ref.service_key] = weights
         if pod := get_overridden_pod(ref, previous):
             port = (pod, ref.service_key, ref.port)
             self.overrides_by_port[port].remove(ref)

@@ -15,7 +15,7 @@ from rollbook.model.identifiers import NO_PORT, ServiceKey
 from rollbook.model.protect_threshold import eligible
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.api.nacos_clients import CONNECTION_TIME, ConnectionProblem, OtherServers
-from rollbook_common.kubernetes.pod_report_format import RELAY_KEY, InstancesState
+from rollbook_common.kubernetes.pod_report_format import RELAY_KEY, ZONE_KEY, InstancesState
 from rollbook_registry.naming.model.merge import (
     GroupKey,
     ListedInstance,
@@ -123,13 +123,16 @@ def _apply_pod_rule(groups: EntryGroups, ref: EntryRef, listed: ListedInstances)
     found = find_pod_rule(groups, ref) if listed else None
     if found is None:
         return listed
-    _, rule = found
+    pod, rule = found
+    zone = pod.report.entry.metadata.get(ZONE_KEY)
     result = []
     for one in listed:
         if not one.instance.ephemeral:
             result.append(one)
         elif rule is not PodRule.DUPLICATE:
-            result.append(ListedInstance(one.service, rule.apply_to(one.instance)))
+            # The zone must not replace the instance cluster, by which clients filter.
+            instance = msgspec.structs.replace(one.instance, pod_zone=zone) if zone else one.instance
+            result.append(ListedInstance(one.service, rule.apply_to(instance)))
     return tuple(result)
 
 

@@ -143,9 +143,9 @@ def _group_subset(subset: SubsetShare, *, zone: str, local_share: float) -> list
     # that do not depend on the other instances.
     groups: dict[tuple[str, float], list[tuple[str, int]]] = {}
     for i in eligible:
-        groups.setdefault((zone if i.cluster == zone else "", i.weight), []).append((i.ip, i.port))
-    remote = sum(i.weight for i in eligible if i.cluster != zone)
-    local = sum(i.weight for i in eligible if i.cluster == zone)
+        groups.setdefault((zone if i.is_in_zone(zone) else "", i.weight), []).append((i.ip, i.port))
+    remote = sum(i.weight for i in eligible if not i.is_in_zone(zone))
+    local = sum(i.weight for i in eligible if i.is_in_zone(zone))
     localities = []
     for (group_zone, weight), addresses in sorted(groups.items()):
         # If all calls stay local, the other zones are a fallback for a client that cannot reach its own.

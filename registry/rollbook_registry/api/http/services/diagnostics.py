@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook.model.identifiers import format_url_host
+from rollbook_common.api.caller_shares import sort_caller_shares
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.nacos_clients import InstancePods, NacosClientReport
 from rollbook_common.api.private_instances import PrivateInstanceReport
@@ -266,6 +267,8 @@ class DiagnosticsApi:
         Nacos clients receive a split as weights, so they are listed only if they have registered a Spring
         application that lacks the annotation `rollbook.io/nacos-client: spring`. Clients that poll over HTTP
         are not subscribers. Only authenticated clients receive the names of the subscribers.
+
+        `shares` shows how Nacos callers follow the weight overrides, slow start, and zone preference.
         """
         key, subscriptions = parameters.build_service_key(values), self._registry.subscriptions
         with_names, can_read = await request.can_see_authors(), await find_service_filter(request)
@@ -276,8 +279,13 @@ class DiagnosticsApi:
         )
         known = {o: r for o, r in reports.items() if r is not None}
         callers = [caller for ordinal in sorted(known) for caller in known[ordinal].split_callers]
+        shares = sort_caller_shares(each for report in known.values() for each in report.shares)
+        if not with_names:  # The name of a workload is no username, but that of a client can be.
+            shares = [msgspec.structs.replace(each, name="") if each.ip else each for each in shares]
         return make_json_response(
             SplitCallers(
+                shares=shares,
+                has_more_shares=any(report.has_more_shares for report in known.values()),
                 callers=callers if with_names else [msgspec.structs.replace(c, name="") for c in callers],
                 total=sum(report.split_caller_count for report in known.values()),
                 missing_replicas=sorted(reports.keys() - known.keys()),

@@ -17,7 +17,14 @@ import structlog
 
 from rollbook.errors import Problem, over_limit
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, LeaseId, ServiceKey
-from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, MAY_IGNORE_WEIGHTS, NO_SUPPORT
+from rollbook_common.api.caller_shares import CallerShare, ShareReason
+from rollbook_common.api.split_callers import (
+    FULL_SUPPORT,
+    IGNORES_WEIGHTS,
+    MAY_IGNORE_WEIGHTS,
+    NO_SUPPORT,
+    REASONS_BY_SUPPORT,
+)
 from rollbook_common.nacos.messages import BRIDGE_USER_AGENT, JAVA_USER_AGENT
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_common.program.pacing import run_paced
@@ -52,6 +59,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher
     from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher
     from rollbook_registry.api.nacos.relayed_pods import RelayedPod
+    from rollbook_registry.api.nacos.shares.planner import SharePlanner
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.model.service_filter import ServiceFilter
@@ -138,8 +146,13 @@ class GrpcSubscriber(Subscriber):
     def send_frame(self, data: bytes) -> None:
         self._connection.stream.send_payload(data)
 
+    def find_encoding(self, key: ServiceKey, /) -> GrpcPushEncoder:
+        pod = self._connection.peer.pod
+        return self.encoding if pod is None else self.encoding.adapt_to_pod(key, pod.uid)
+
     def encode_large_list(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
-        return self.encoding.encode_large_push(snapshot)
+        key = ServiceKey(snapshot.namespace, snapshot.group, snapshot.service)
+        return self.find_encoding(key).encode_large_push(snapshot)
 
     def encode_private_push(self, key: ServiceKey, revision: str, /) -> bytes | None:
         return self.encoding.encode_private_push(key, revision, self._connection.machine)
@@ -159,7 +172,19 @@ class GrpcSubscriber(Subscriber):
         if peer.kind.may_ignore_weights:
             return MAY_IGNORE_WEIGHTS
         is_spring = any(is_spring_instance(entries[0].metadata) for entries in published.values())
-        return IGNORES_WEIGHTS if is_spring else FULL_SUPPORT
+        return IGNORES_WEIGHTS if is_spring or (peer.pod and peer.pod.has_plain_lists) else FULL_SUPPORT
+
+    def describe_share(self, key: ServiceKey, /) -> CallerShare | None:
+        pod, query = self._connection.peer.pod, self.encoding.query
+        reason = REASONS_BY_SUPPORT.get(self.describe_split_support(key))
+        return self._connection.shares.describe_caller(
+            key,
+            pod.uid if pod else "",
+            self.describe_client(),
+            is_spring=query.is_for_spring,
+            ignores_weights=ShareReason.PLAIN_LISTS if pod and pod.has_plain_lists else reason,
+            ignores_zone=query.zone_obstacle,
+        )
 
     def list_registered_services(self) -> Iterable[ServiceKey]:
         return self._connection.list_shared_services()
@@ -256,6 +281,14 @@ class NacosConnection:
     def default_namespace(self) -> str:
         """The namespace that the default Nacos namespace stands for on this connection."""
         return self.peer.pod.namespace if self.peer.pod else DEFAULT_NAMESPACE
+
+    @property
+    def shares(self) -> SharePlanner:
+        return self._context.service_info_cache.shares
+
+    def make_query(self, key: ServiceKey, clusters: str, *, healthy_only: bool = False) -> ServiceInfoQuery:
+        query, pod = self.peer.make_query(clusters, healthy_only=healthy_only), self.peer.pod
+        return query if pod is None else self._context.service_info_cache.adapt_to_pod(key, query, pod.uid)
 
     @property
     def lasting_name(self) -> str:

@@ -167,9 +167,9 @@ class NamingRequestHandlers:
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ServiceQueryRequest
     ) -> messages.NacosResponse | bytes:
         healthy_only = bool(request.healthy_only or request.health_only)
-        query = connection.peer.make_query(request.cluster or "", healthy_only=healthy_only)
         key = _read_service(request)
         self._access.check_access(identity, key, READ)
+        query = connection.make_query(key, request.cluster or "", healthy_only=healthy_only)
         connection.note_lookup(key, query.clusters)
         return await self._respond_with_list(connection, request, key, query)
 
@@ -231,7 +231,7 @@ class NamingRequestHandlers:
         if not request.subscribe:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
-        query = connection.peer.make_query(clusters)
+        query = connection.make_query(key, clusters)
         if request.subscribe and connection.peer.kind.keeps_newer_cache:
             self._context.service_info_cache.renew_ref_time(key)
         service = self._context.registry.catalog.get_service(key)

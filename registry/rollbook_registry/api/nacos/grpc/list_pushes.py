@@ -17,6 +17,7 @@ from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, CompressedMes
 from rollbook_common.nacos.messages import NotifySubscriber, encode_message
 from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.api.nacos.service_info import digest_encoded_list
+from rollbook_registry.api.nacos.shares.plans import DEFAULT_AUDIENCE
 from rollbook_registry.discovery.subscriptions.list_frames import NEEDS_STEPS, FullListFrame
 
 if TYPE_CHECKING:
@@ -63,10 +64,18 @@ class GrpcPushEncoder:
     ) -> None:
         kind = "bridge" if query.is_for_bridge else "spring" if query.is_for_spring else "grpc"
         kind += f"+{query.placeholder}"
+        if query.audience != DEFAULT_AUDIENCE:
+            kind += f"+{query.audience}"
         self.subprotocol = f"nacos.{kind}{'+gzip' if accepts_gzip else ''}/{query.clusters}"
         self._service_info_cache = service_info_cache
-        self._query = query
+        self.query = query
         self._accepts_gzip = accepts_gzip
+
+    def adapt_to_pod(self, key: ServiceKey, uid: str) -> GrpcPushEncoder:
+        query = self._service_info_cache.adapt_to_pod(key, self.query, uid)
+        if query is self.query:
+            return self
+        return GrpcPushEncoder(self._service_info_cache, query, accepts_gzip=self._accepts_gzip)
 
     @property
     def encode_frame(self) -> Callable[[protocol.RegistryFrame], bytes]:
@@ -77,16 +86,16 @@ class GrpcPushEncoder:
             # Other frame types belong to pattern subscriptions, which Nacos clients cannot create.
             raise TypeError(f"{type(frame).__name__} does not contain an instance list")
         key = ServiceKey(frame.namespace, frame.group, frame.service)
-        data = self._service_info_cache.get_encoded_list(key, self._query)
+        data = self._service_info_cache.get_encoded_list(key, self.query)
         if self._accepts_gzip and len(data) > MAX_COMPRESSED_AT_ONCE:
             return NEEDS_STEPS
         return finish_steps(self._wrap_list(key, frame.revision, data, compress=self._accepts_gzip))
 
     def encode_large_push(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
         key = ServiceKey(snapshot.namespace, snapshot.group, snapshot.service)
-        data = self._service_info_cache.find_encoded_list(key, self._query)
+        data = self._service_info_cache.find_encoded_list(key, self.query)
         joined = bytearray()
-        for part in () if data else self._service_info_cache.encode_large_list(key, self._query):
+        for part in () if data else self._service_info_cache.encode_large_list(key, self.query):
             joined += part
             yield
         return (
@@ -94,13 +103,13 @@ class GrpcPushEncoder:
         )
 
     def encode_private_push(self, key: ServiceKey, revision: str, machine: Machine) -> bytes | None:
-        data = self._service_info_cache.encode_private_list(key, self._query, machine)
+        data = self._service_info_cache.encode_private_list(key, self.query, machine)
         return data and finish_steps(self._wrap_list(key, revision, data, compress=False))
 
     def _wrap_list(
         self, key: ServiceKey, revision: str, data: bytes | bytearray, *, compress: bool
     ) -> Steps[bytes]:
-        request_id = str(PushId(revision, key, self._query.clusters))
+        request_id = str(PushId(revision, key, self.query.clusters))
         message = encode_message(NotifySubscriber(request_id=request_id, service_info=msgspec.Raw(data)))
         yield
         push: FullListFrame
@@ -109,7 +118,7 @@ class GrpcPushEncoder:
         else:
             push = FullListFrame(message)
         push.digest = digest_encoded_list(data)
-        if self._query.is_for_bridge:
+        if self.query.is_for_bridge:
             # A bridge reads the disabled instances after a push, so push when they change, as Nacos does.
             push.digest ^= self._service_info_cache.digest_disabled_instances(key)
         yield

@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
     from rollbook_registry.api.nacos.http.parameters import Parameters
     from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
+    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.model.leases import LeaseEntry
@@ -393,10 +394,10 @@ class InstanceHandlers:
     # --- lists -----------------------------------------------------------------------------------------
 
     def prepare_instance_list(
-        self, parameters: Parameters, codec: V1Codec, *, is_for_spring: bool = False
+        self, parameters: Parameters, codec: V1Codec, *, spring_pod: RelayedPod | None = None
     ) -> PreparedCall:
         """Prepare an instance lookup. A request that includes a UDP port also subscribes to changes."""
-        key, usual = _read_list_query(parameters, codec, is_for_spring=is_for_spring)
+        key, usual = self._read_list_query(parameters, codec, spring_pod)
         port, app = (
             parameters.get_integer("udpPort" if codec is V1 else "port", 0),
             parameters.get_text("app"),
@@ -422,6 +423,20 @@ class InstanceHandlers:
 
         return answer
 
+    def _read_list_query(
+        self, parameters: Parameters, codec: V1Codec, spring_pod: RelayedPod | None
+    ) -> tuple[ServiceKey, ServiceInfoQuery]:
+        if codec is not V1:
+            parameters.require_typed("serviceName")
+        key = parameters.get_target_service()
+        query = ServiceInfoQuery(
+            NacosTransport.HTTP,
+            parameters.get_text("clusters" if codec is V1 else "clusterName"),
+            healthy_only=parameters.get_boolean("healthyOnly", default=False),
+            is_for_spring=spring_pod is not None,
+        )
+        return key, self._service_info_cache.adapt_to_pod(key, query, spring_pod.uid) if spring_pod else query
+
     def _identify_caller(
         self, key: ServiceKey, reported_ip: str, source: str, user_agent: str
     ) -> Machine | None:
@@ -433,10 +448,11 @@ class InstanceHandlers:
     async def stream_instance_list(self, request: RequestContext) -> Any:
         """Send a list, even if it is too large for the fast path."""
         is_spring = request.pod is not None and request.pod.is_spring_client(request.user_agent)
-        answer = self.prepare_instance_list(request.parameters, request.codec, is_for_spring=is_spring)
+        spring_pod = request.pod if is_spring else None
+        answer = self.prepare_instance_list(request.parameters, request.codec, spring_pod=spring_pod)
         if (reply := answer(request.client_ip, request.user_agent, request.identity)) is not None:
             return reply
-        key, query = _read_list_query(request.parameters, request.codec, is_for_spring=is_spring)
+        key, query = self._read_list_query(request.parameters, request.codec, spring_pod)
         query = _adapt_query(query, request.user_agent)
         data = await self._service_info_cache.load_large_list(key, query)
         if data is not None:
@@ -789,17 +805,4 @@ def _adapt_query(query: ServiceInfoQuery, user_agent: str) -> ServiceInfoQuery:
     placeholder = find_client_kind(user_agent).http_placeholder
     return (
         query if placeholder is query.placeholder else msgspec.structs.replace(query, placeholder=placeholder)
-    )
-
-
-def _read_list_query(
-    parameters: Parameters, codec: V1Codec, *, is_for_spring: bool
-) -> tuple[ServiceKey, ServiceInfoQuery]:
-    if codec is not V1:
-        parameters.require_typed("serviceName")
-    return parameters.get_target_service(), ServiceInfoQuery(
-        NacosTransport.HTTP,
-        parameters.get_text("clusters" if codec is V1 else "clusterName"),
-        healthy_only=parameters.get_boolean("healthyOnly", default=False),
-        is_for_spring=is_for_spring,
     )

@@ -13,7 +13,7 @@ from rollbook.model import Instance
 from rollbook.model.traffic_split import Subset
 from rollbook_common.nacos.split_weights import SplitWeights, restore_weight
 from rollbook_common.program.pausable_computations import finish_steps
-from rollbook_registry.api.nacos.spring_splits import MAX_LIST_BYTES, repeat_entries
+from rollbook_registry.api.nacos.shares.repeated_entries import MAX_LIST_BYTES, repeat_entries
 
 
 def make_instances(stable, canaries, **metadata):
@@ -33,7 +33,7 @@ def repeat_for_split(instances, split):
     weights = SplitWeights(split, protected=False)
     weights.count(instances)
     shown = weights.apply(instances)
-    finish_steps(repeat_entries(shown, split, protected=False))
+    finish_steps(repeat_entries(shown, split, {}, protected=False))
     return shown
 
 

@@ -1,11 +1,12 @@
-"""Expresses a traffic split for Spring callers by listing each instance several times.
+"""Expresses shares for Spring callers by listing each instance several times.
 
 Spring Cloud LoadBalancer and Ribbon ignore weights and use round robin. Neither they nor the Nacos client
-remove duplicates, so an instance receives calls in proportion to how often it is listed. Every entry has a
-weight of 1, so a load balancer that does use weights produces the same shares.
+remove duplicates, so an instance receives calls in proportion to how often it is listed. During a split,
+every entry has a weight of 1, so a load balancer that does use weights produces the same shares. Without a
+split, entries keep their registered weights, so that each load balancer treats them as it did before.
 
 Every caller has to parse the repeated entries, so the list is the shortest one that is even and accurate. A
-list is even if instances with the same subset and weight are listed equally often. It is accurate if every
+list is even if instances with the same subset and share are listed equally often. It is accurate if every
 subset's share is within both `RELATIVE_ERROR` and `ABSOLUTE_ERROR` of its target. For example, 29 instances
 and a canary at 5% need 61 entries: two for each of the 29, and three for the canary.
 
@@ -21,14 +22,20 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import NO_PORT
 from rollbook.model.traffic_split import compute_shares, find_subset
-from rollbook_common.nacos.split_weights import is_dubbo_provider, make_repeatable, read_registered_weight
+from rollbook_common.nacos.split_weights import (
+    is_dubbo_provider,
+    make_repeatable,
+    mark_copies,
+    read_registered_weight,
+)
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, sort_in_steps, split_into_steps
 from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey
     from rollbook.model.traffic_split import Subset
     from rollbook_common.program.pausable_computations import Steps
 
@@ -39,6 +46,8 @@ MAX_ENTRIES: Final = 1000
 """A list of 1,000 entries can represent any percentage to one decimal place."""
 MAX_AVERAGE_COPIES: Final = 4
 """A large service can exceed `MAX_ENTRIES`, up to this many entries per instance."""
+MAX_AVERAGE_COPIES_WITHOUT_SPLIT: Final = 8
+"""This is enough for a pod that has an eighth of a share, or for the highest zone factor with three zones."""
 
 MAX_LIST_BYTES: Final = 4 * 1024 * 1024
 """Repetition never makes a list larger than this. The Java client rejects messages above 10 MiB."""
@@ -48,14 +57,61 @@ _ROUNDING_MARGIN: Final = 1e-9
 
 
 class _Group(NamedTuple):
-    """The instances of one subset that have the same registered weight."""
+    """The instances of one subset that have the same share of it."""
 
     subset: int
     weight: float
 
 
-def repeat_entries(shown: list[Instance], split: Sequence[Subset], *, protected: bool) -> Steps[None]:
-    """Replace the derived weights in ``shown`` with interleaved copies.
+def _can_serve(instance: Instance, *, protected: bool) -> bool:
+    return bool(instance.weight) and instance.port != NO_PORT and (instance.healthy or protected)
+
+
+def compute_max_entries(serving: Sequence[Instance]) -> int:
+    """Return the length limit for a list of these instances without a split."""
+    largest = _ENTRY_BYTES + max(metadata_size(instance.metadata) for instance in serving)
+    wanted = max(MAX_ENTRIES, MAX_AVERAGE_COPIES_WITHOUT_SPLIT * len(serving))
+    return max(len(serving), min(wanted, MAX_LIST_BYTES // largest))
+
+
+def repeat_by_factors(
+    shown: list[Instance],
+    factors: Mapping[InstanceKey, float],
+    weights: Mapping[InstanceKey, float],
+    *,
+    protected: bool,
+) -> Steps[None]:
+    """List each instance of a service without a split in proportion to its factor, and at least once.
+
+    Args:
+        weights: Replace the weights that the factors already express.
+    """
+    serving = [each for each in shown if _can_serve(each, protected=protected)]
+    groups = [_Group(0, factors.get(each.key, 1.0)) for each in serving]
+    sizes = Counter(groups)
+    if len(sizes) <= 1:
+        return
+    max_length = compute_max_entries(serving)
+    copies_by_group = yield from _find_even_copies(sizes, (), max_length)
+    if copies_by_group is None:
+        # The smallest shares have to be rounded up. A whole scale keeps the zone factors exact.
+        scale = (max_length - len(serving)) / math.fsum(group.weight for group in groups)
+        copies_by_group = {group: max(1, round(group.weight * (int(scale) or scale))) for group in sizes}
+    counted: list[tuple[Instance, int, int, int]] = []
+    for pairs in split_into_steps(list(zip(serving, groups, strict=True))):
+        for instance, group in pairs:
+            copies = copies_by_group[group]
+            entry = mark_copies(instance, copies, weights.get(instance.key, instance.weight))
+            counted.append((entry, copies, 0, len(counted)))
+        yield
+    others = [each for each in shown if not _can_serve(each, protected=protected)]
+    shown[:] = (yield from _interleave_copies(counted, Counter({0: len(counted)}))) + others
+
+
+def repeat_entries(
+    shown: list[Instance], split: Sequence[Subset], factors: Mapping[InstanceKey, float], *, protected: bool
+) -> Steps[None]:
+    """Replace the weights that `SplitWeights` has derived for ``shown`` with interleaved copies.
 
     A Dubbo service is left as it is, because Dubbo follows the weights and does not expect duplicates.
     """
@@ -65,9 +121,10 @@ def repeat_entries(shown: list[Instance], split: Sequence[Subset], *, protected:
         for instance in part:
             if is_dubbo_provider(instance.metadata):
                 return
-            if instance.weight and instance.port != NO_PORT and (instance.healthy or protected):
+            if _can_serve(instance, protected=protected):
                 serving.append(instance)
-                groups.append(_Group(find_subset(split, instance), read_registered_weight(instance)))
+                weight = read_registered_weight(instance) * factors.get(instance.key, 1.0)
+                groups.append(_Group(find_subset(split, instance), weight))
                 total_weight += instance.weight
                 total_bytes += instance.weight * (_ENTRY_BYTES + metadata_size(instance.metadata))
             else:

@@ -1,0 +1,88 @@
+"""Describes how Nacos callers follow a service's weight overrides, slow start, and zone preference."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from rollbook.phrases import gettext_noop
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+class ShareReason(StrEnum):
+    """Why a caller follows the settings only in part. If several reasons apply, the first one is shown."""
+
+    NOT_ANNOTATED = "not_annotated"
+    PLAIN_LISTS = "plain_lists"
+    GO_SDK = "go_sdk"
+    BRIDGE = "bridge"
+    PROVIDER = "provider"
+    HTTP = "http"
+    CLUSTER_FILTER = "cluster_filter"
+    NO_ZONE = "no_zone"
+    PROTECTED = "protected"
+    SPLIT = "split"
+    HASHING = "hashing"
+    ONE_ZONE = "one_zone"
+    FEW_INSTANCES = "few_instances"
+    OVERLOAD = "overload"
+    LONG_LIST = "long_list"
+    NO_SLOW_START = "no_slow_start"
+
+
+SHARE_REASONS: Final[dict[str, str]] = {
+    ShareReason.NOT_ANNOTATED: gettext_noop(
+        "It cannot follow these settings until its pods have the annotation rollbook.io/nacos-client: spring."
+    ),
+    ShareReason.PLAIN_LISTS: gettext_noop("It has opted out with the annotation rollbook.io/plain-lists."),
+    ShareReason.GO_SDK: gettext_noop("It uses the Go SDK, whose frameworks may ignore these settings."),
+    ShareReason.BRIDGE: gettext_noop("It is a bridge, whose Nacos clients cannot follow these settings."),
+    ShareReason.PROVIDER: gettext_noop("It provides this service, so it receives a plain list of its peers."),
+    ShareReason.HTTP: gettext_noop("It uses the Nacos 1.x protocol, so it cannot prefer a zone."),
+    ShareReason.CLUSTER_FILTER: gettext_noop(
+        "It asks for specific instance clusters, so it prefers no zone."
+    ),
+    ShareReason.NO_ZONE: gettext_noop(
+        "Its zone is unknown. Its pods need the annotation rollbook.io/nacos-client, and their nodes need "
+        "the label topology.kubernetes.io/zone."
+    ),
+    ShareReason.PROTECTED: gettext_noop("Zones are ignored while the protection threshold is reached."),
+    ShareReason.SPLIT: gettext_noop("Zones are ignored while a split sends traffic to several subsets."),
+    ShareReason.HASHING: gettext_noop("Zones are ignored with the consistent-hash strategy."),
+    ShareReason.ONE_ZONE: gettext_noop("It prefers no zone, because all its ready pods are in one zone."),
+    ShareReason.FEW_INSTANCES: gettext_noop(
+        "Some of its pods are in a zone that has fewer than two serving pods of this service."
+    ),
+    ShareReason.OVERLOAD: gettext_noop(
+        "A higher share would overload a zone, because its pods are spread differently than the instances."
+    ),
+    ShareReason.LONG_LIST: gettext_noop("A higher share would make the instance list too large."),
+    ShareReason.NO_SLOW_START: gettext_noop(
+        "It ignores slow start, which requires the annotation rollbook.io/nacos-client: spring."
+    ),
+}
+
+
+class CallerShare(msgspec.Struct, frozen=True, kw_only=True):
+    """A calling workload, or a single Nacos client whose workload is unknown.
+
+    Attributes:
+        name: The workload, as in ``shop/deployment/orders``, or the name of the client.
+        ip: The address of a single client. It is empty for a workload.
+        local_share: The expected fraction of calls that stay in their zone, if it is known.
+        reason: A code such as ``overload`` that explains why the caller does not fully follow the settings.
+    """
+
+    name: str
+    ip: str = ""
+    local_share: float | None = None
+    reason: str = ""
+
+
+def sort_caller_shares(shares: Iterable[CallerShare]) -> list[CallerShare]:
+    """Remove the duplicates that the pods of a workload produce, and put the workloads first."""
+    return sorted(set(shares), key=lambda each: (each.ip, not each.reason, each.name, each.reason))

@@ -1,0 +1,50 @@
+"""Tracks the workload and the zone of each pod that the operator reports."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from typing import TYPE_CHECKING, NamedTuple
+
+from rollbook_common.kubernetes.pod_report_format import STATE_KEY, WORKLOAD_KEY, ZONE_KEY, ReportedState
+
+if TYPE_CHECKING:
+    from rollbook.model import Entry
+
+
+class Placement(NamedTuple):
+    """``workload`` includes the Kubernetes namespace, as in ``shop/deployment/orders``."""
+
+    workload: str
+    zone: str
+
+
+class PodPlacements:
+    """Only the operator's reports are used, so a pod cannot claim another zone or workload.
+
+    Attributes:
+        ready_pods: The number of each workload's ready pods in each zone.
+        changes: Increases whenever a report changes.
+    """
+
+    def __init__(self) -> None:
+        self.by_pod: dict[str, Placement] = {}
+        self.ready_pods: dict[str, Counter[str]] = {}
+        self.changes = 0
+        self._counted: set[str] = set()
+
+    def update_pod(self, uid: str, report: Entry | None) -> None:
+        self.changes += 1
+        previous = self.by_pod.pop(uid, None)
+        if previous is not None and uid in self._counted:
+            self._counted.remove(uid)
+            self.ready_pods[previous.workload] -= Counter([previous.zone])
+            if not self.ready_pods[previous.workload]:
+                del self.ready_pods[previous.workload]
+        if report is None or WORKLOAD_KEY not in report.metadata:
+            return
+        workload = sys.intern(f"{report.kubernetes_namespace}/{report.metadata[WORKLOAD_KEY]}")
+        placement = self.by_pod[uid] = Placement(workload, report.metadata.get(ZONE_KEY, ""))
+        if report.metadata.get(STATE_KEY) == ReportedState.READY:
+            self._counted.add(uid)
+            self.ready_pods.setdefault(workload, Counter())[placement.zone] += 1

@@ -1,0 +1,467 @@
+"""Nacos callers behind a sidecar receive weight overrides, slow start, and zone preference in their lists."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import json
+import time
+from collections import Counter
+
+import pytest
+from click.testing import CliRunner
+from tests.support.nacos.grpc_client import connected
+from tests.support.nacos.zoned_pods import LONG_AGO, find_uid, make_pod, make_report, report
+from tests.support.network.ports import free_port
+from tests.support.registry.servers import starter
+from tests.support.timeouts import until
+
+from rollbook.model import Entry
+from rollbook.model.identifiers import ServiceKey
+from rollbook_cli.commands import main as cli
+from rollbook_common.kubernetes.pod_report_format import ReportedState
+from rollbook_common.kubernetes.pods import READY_AT_KEY, REGISTERED_CONDITION
+from rollbook_common.nacos.split_weights import restore_weight
+from rollbook_common.program.pausable_computations import finish_steps
+from rollbook_operator.core.desired_state import compute_desired_state
+from rollbook_operator.core.pod_report_builder import create_pod_reports
+from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
+from rollbook_registry.api.nacos.shares import planner
+
+pytestmark = pytest.mark.slow
+
+ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
+JAVA = "Nacos-Java-Client:v2.5.1"
+DUBBO = {"dubbo.metadata.revision": "1", "timestamp": "1700000000000"}
+
+
+class Shop:
+    """The providers of ``orders`` are at 10.0.0.N, and the pods of the calling workload are at 10.0.1.N."""
+
+    def __init__(self, launcher, stack, registry, operator, publisher):
+        self.launcher, self.stack, self.registry = launcher, stack, registry
+        self.operator, self.publisher = operator, publisher
+        self.lists = registry.server.nacos_context.service_info_cache
+        self.now = int(time.time())
+        self.lists.shares.wall = lambda: self.now
+
+    async def add_providers(self, zones, first=1, *, ready_at=LONG_AGO, **fields):
+        ips = [f"10.0.{(first + n) // 250 * 2}.{(first + n) % 250}" for n in range(len(zones))]
+        pods = zip(ips, zones, strict=True)
+        await report(
+            self.operator, *(make_report(ip, "orders", z.strip(), ready_at=ready_at) for ip, z in pods)
+        )
+        await report(self.publisher, *(Entry(service="orders", ip=ip, port=80, **fields) for ip in ips))
+
+    async def place_callers(self, zones, first=1, **options):
+        ips = (f"10.0.1.{first + n}" for n in range(len(zones)))
+        await report(
+            self.operator, *(make_report(ip, "web", z, **options) for ip, z in zip(ips, zones, strict=True))
+        )
+        self.check()
+
+    def check(self):
+        finish_steps(self.lists.shares.check_plans())
+
+    async def set(self, **settings):
+        balancing = {name: settings.pop(name) for name in list(settings) if name != "protect_threshold"}
+        body = {"balancing": balancing, **settings}
+        assert (await self.registry.request("PUT", "/services/orders/settings", json=body))[0] < 300
+
+    async def override(self, number, **values):
+        path = f"/services/orders/instances/10.0.0.{number}:80:DEFAULT/override"
+        assert (await self.registry.request("PUT" if values else "DELETE", path, json=values or None))[
+            0
+        ] < 300
+
+    async def connect(self, ip="10.0.1.1", agent=JAVA, **variables):
+        self.port = free_port(1000)
+        variables = {"NACOS_PORT": str(self.port), "NACOS_SPRING": "true", "OWNER": find_uid(ip)} | variables
+        self.sidecar = await self.launcher.in_process_sidecar(self.registry, **variables)
+        return await self.stack.enter_async_context(connected(self.port + 1000, clientVersion=agent))
+
+    def encode(self, ip="10.0.1.1", **fields):
+        query = ServiceInfoQuery(NacosTransport.GRPC, **{"is_for_spring": True} | fields)
+        return self.lists.get_encoded_list(ORDERS, self.lists.adapt_to_pod(ORDERS, query, find_uid(ip)))
+
+    def hosts(self, ip="10.0.1.1", **fields):
+        return json.loads(self.encode(ip, **fields))["hosts"]
+
+    def copies(self, ip="10.0.1.1", **fields):
+        return count_copies({"hosts": self.hosts(ip, **fields)})
+
+    async def describe(self):
+        found = (await self.registry.request("GET", "/services/orders/split-callers"))[1]["shares"]
+        return [(each["name"], each["local_share"], each["reason"]) for each in found]
+
+
+def count_copies(info):
+    counts = Counter(tuple(map(int, host["ip"].split("."))) for host in info["hosts"])
+    return [counts[ip] for ip in sorted(counts)]
+
+
+def list_values(hosts, read):
+    return [read(host) for host in sorted(hosts, key=lambda host: host["ip"])]
+
+
+def read_dubbo_weight(host):
+    return int(host["metadata"].get("weight", 100))
+
+
+@pytest.fixture
+async def open_shop(launcher, tmp_path, monkeypatch):
+    async def open_shop(name="data"):
+        start = await stack.enter_async_context(starter(tmp_path / name))
+        registry = await start(nacos_grpc=True, grpc_port=0)
+        operator = await registry.client(kind="operator", epoch=1)
+        return Shop(launcher, stack, registry, operator, await registry.client())
+
+    monkeypatch.setattr(planner, "CHECK_INTERVAL", 0.01)
+    async with contextlib.AsyncExitStack() as stack:
+        yield open_shop
+
+
+@pytest.fixture
+async def shop(open_shop):
+    return await open_shop()
+
+
+async def test_zones_and_ready_times_do_not_change_a_list_without_the_settings(open_shop):
+    with_zones, without = await open_shop("first"), await open_shop("second")
+    await with_zones.add_providers("aabbcc", ready_at=with_zones.now)
+    await with_zones.place_callers("abc")
+    await report(
+        without.publisher, *(Entry(service="orders", ip=f"10.0.0.{n}", port=80) for n in range(1, 7))
+    )
+    await with_zones.set(strategy="random")
+    await with_zones.override(1, enabled=True)
+    assert with_zones.hosts() == without.hosts()
+    assert with_zones.lists.shares.find_plan(ORDERS) is None
+
+
+# --- weight overrides --------------------------------------------------------------------------------------
+
+
+async def test_a_weight_override_is_pushed_to_spring_and_then_withdrawn(shop):
+    await shop.add_providers("    ")
+    caller = await shop.connect()
+    plain = (await caller.subscribe())[1]["serviceInfo"]["hosts"]
+    await shop.override(1, weight=0.1)
+    info = await caller.pushed()
+    assert count_copies(info) == [1, 10, 10, 10]
+    # A load balancer that uses weights must not apply the override a second time.
+    assert {host["weight"] for host in info["hosts"]} == {1}
+    assert {
+        restore_weight(h["weight"], h["metadata"])[0] for h in info["hosts"] if h["ip"] == "10.0.0.1"
+    } == {0.1}
+    async with shop.launcher.http.get(
+        f"http://127.0.0.1:{shop.port}/nacos/v1/ns/instance/list?serviceName=orders",
+        headers={"User-Agent": JAVA},
+    ) as response:
+        assert count_copies(await response.json()) == [1, 10, 10, 10]
+    await shop.override(1)
+    assert (await caller.pushed())["hosts"] == plain
+
+
+async def test_registered_weights_keep_their_effect_beside_an_override(shop):
+    for number, weight in enumerate([100, 300, 200], 1):
+        await shop.add_providers(" ", number, weight=weight)
+    assert shop.copies() == [1, 1, 1]
+    await shop.override(3, weight=50)
+    assert shop.copies() == [4, 4, 1]
+    weighted = Counter()
+    for host in shop.hosts():
+        weighted[host["ip"]] += host["weight"] / 4
+    assert [weighted[ip] for ip in sorted(weighted)] == [100, 300, 50]
+    assert list_values(shop.hosts(is_for_spring=False), lambda host: host["weight"]) == [100, 300, 50]
+
+
+@pytest.mark.parametrize("count", [2, 30, 240])
+@pytest.mark.parametrize("weight", [0.001, 0.1, 0.37, 2.5, 10_000])
+async def test_an_override_is_accurate_and_omits_no_instance(shop, count, weight):
+    await shop.add_providers(" " * count)
+    await shop.override(1, weight=weight)
+    copies, share = shop.copies(), weight / (weight + count - 1)
+    assert len(copies) == count
+    assert len(set(copies[1:])) == 1
+    if weight < 10_000 or count == 2:  # Otherwise, the list would need more than ten thousand entries.
+        assert copies[0] / sum(copies) == pytest.approx(share, rel=0.1, abs=0.01)
+
+
+async def test_dubbo_providers_receive_an_override_in_their_metadata(shop):
+    await shop.add_providers("  ", metadata=DUBBO)
+    await shop.add_providers(" ", 3, metadata=DUBBO | {"weight": "200"})
+    plain = shop.hosts(is_for_spring=False)
+    for weight, expected in ((0.1, [500, 5000, 10_000]), (0, [0, 5000, 10_000])):
+        await shop.override(1, weight=weight)
+        for is_for_spring in (True, False):
+            hosts = shop.hosts(is_for_spring=is_for_spring)
+            assert list_values(hosts, read_dubbo_weight) == expected
+            assert list_values(hosts, lambda host: host["weight"]) == [weight, 1, 1]
+    assert list_values(shop.hosts(is_for_bridge=True, is_for_spring=False), read_dubbo_weight) == [
+        100,
+        100,
+        200,
+    ]
+    await shop.override(1, weight=1)
+    assert shop.hosts(is_for_spring=False) == plain
+
+
+async def test_a_caller_can_opt_out_of_repeated_entries(shop):
+    await shop.add_providers("aabb")
+    await shop.place_callers("ab")
+    await shop.set(prefer_zone=1, split=[{"selector": "track=canary", "percent": 5}])
+    await shop.override(1, weight=0.5)
+    caller = await shop.connect(NACOS_PLAIN_LISTS="true")
+    assert count_copies((await caller.subscribe())[1]["serviceInfo"]) == [1] * 4
+    assert await shop.describe() == [("shop/deployment/web", None, "plain_lists")]
+
+
+async def test_a_provider_receives_a_plain_list_of_its_peers(shop):
+    await shop.add_providers("aabb")
+    await shop.add_providers("b", 5, ready_at=shop.now)
+    await shop.set(prefer_zone=1, slow_start=60)
+    await shop.override(1, weight=0.5)
+    assert shop.copies("10.0.0.2") == [1] * 5
+
+
+# --- slow start --------------------------------------------------------------------------------------------
+
+
+async def test_a_new_pod_warms_up_in_three_pushes(shop):
+    await shop.add_providers("   ")
+    await shop.set(slow_start=60)
+    caller, other = await shop.connect(), await shop.connect(NACOS_SPRING="false")
+    await caller.subscribe()
+    await other.subscribe()
+    await shop.add_providers(" ", 4, ready_at=shop.now)
+    pushes = [await caller.pushed()]
+    assert count_copies(await other.pushed()) == [1] * 4
+    for _ in range(3):
+        shop.now += 19
+        version = shop.registry.catalog.get_service(ORDERS).version
+        shop.check()
+        assert shop.registry.catalog.get_service(ORDERS).version == version
+        shop.now += 1
+        pushes.append(await caller.pushed())
+    assert list(map(count_copies, pushes)) == [[8, 8, 8, 1], [4, 4, 4, 1], [2, 2, 2, 1], [1, 1, 1, 1]]
+    assert len({each["lastRefTime"] for each in pushes}) == 4
+    # The next push to the other caller is for a real change, so it has received none in between.
+    await shop.add_providers(" ", 5)
+    assert count_copies(await other.pushed()) == [1] * 5
+
+
+async def test_a_list_does_not_change_within_a_version(shop, monkeypatch):
+    monkeypatch.setattr(shop.lists.shares, "check_plans", lambda: iter(()))
+    await shop.add_providers("aabb")
+    await shop.add_providers("b", 5, ready_at=shop.now)
+    await shop.place_callers("ab")
+    await shop.set(slow_start=60, prefer_zone=1)
+    before = shop.hosts()
+    shop.now += 60
+    await shop.place_callers("bb")
+    shop.lists._evict_service(ORDERS)
+    assert shop.hosts() == before
+
+
+@pytest.mark.parametrize(
+    ("warm", "new", "expected"),
+    [(0, 3, 1), (1, 1, 8), (5, 5, 8), (1, 3, 2), (1, 9, 2), (239, 1, 8)],
+)
+async def test_new_pods_start_with_an_eighth_unless_that_overloads_the_others(shop, warm, new, expected):
+    await shop.add_providers(" " * warm)
+    await shop.add_providers(" " * new, warm + 1, ready_at=shop.now)
+    await shop.set(slow_start=60)
+    assert shop.copies() == [expected] * warm + [1] * new
+
+
+async def test_slow_start_skips_dubbo_and_applies_within_each_subset_of_a_split(shop, open_shop):
+    await shop.add_providers(" ")
+    await shop.add_providers(" ", 2, ready_at=shop.now)
+    await shop.add_providers(" ", 3, ready_at=shop.now, metadata={"track": "canary"})
+    await shop.set(slow_start=60, split=[{"selector": "track=canary", "percent": 10}])
+    assert shop.copies() == [8, 1, 1]
+
+    dubbo = await open_shop("dubbo")
+    await dubbo.add_providers(" ", metadata=DUBBO)
+    await dubbo.add_providers(" ", 2, ready_at=dubbo.now, metadata=DUBBO)
+    plain = dubbo.hosts()
+    await dubbo.set(slow_start=60)
+    assert dubbo.hosts() == plain
+
+
+async def test_slow_start_begins_when_the_readiness_gate_opens(shop):
+    await shop.add_providers("  ")
+    await shop.set(slow_start=60)
+    pod = make_pod("10.0.0.2", "orders")
+    pod["spec"]["readinessGates"] = [{"conditionType": REGISTERED_CONDITION}]
+    await report(shop.operator, *create_pod_reports(pod, ReportedState.READY))
+    shop.now += 3600
+    await until(lambda: shop.copies() == [8, 1])
+    (opened,) = make_pod("10.0.0.2", "orders", shop.now - 30)["status"]["conditions"]
+    pod["status"]["conditions"].append(opened | {"type": REGISTERED_CONDITION})
+    await report(shop.operator, *create_pod_reports(pod, ReportedState.READY))
+    await until(lambda: shop.copies() == [4, 1])
+
+
+async def test_a_pod_that_the_operator_registers_warms_up_too(shop):
+    await shop.add_providers(" ")
+    await shop.set(slow_start=60)
+    pod = make_pod("10.0.0.2", "orders", shop.now)
+    annotations = {"register": "true", "service": "orders", "port": "80"}
+    pod["metadata"]["annotations"] = {f"rollbook.io/{name}": value for name, value in annotations.items()}
+    pod["spec"]["nodeName"] = "node"
+    pod["status"]["conditions"].append({"type": "Ready", "status": "True"})
+    await report(shop.operator, *compute_desired_state(pod, "", "", "public").entries)
+    assert shop.copies() == [8, 1]
+    assert READY_AT_KEY.encode() not in shop.encode()
+
+
+async def test_a_restart_and_another_replica_give_the_same_lists(open_shop):
+    """Nothing but the reports and the time determines a list, so their order and history do not matter."""
+    first, second = await open_shop("first"), await open_shop("second")
+    second.now = first.now
+    for shop in (first, second):
+        await shop.set(slow_start=60, prefer_zone=1)
+    await first.add_providers("aabbcc")
+    await first.place_callers("aaa")
+    first.copies()
+    await first.add_providers("a", 7, ready_at=first.now - 25)
+    await first.place_callers("abc")
+    await second.place_callers("abc")
+    await second.add_providers("a", 7, ready_at=first.now - 25)
+    await second.add_providers("aabbcc")
+    for ip in ("10.0.1.1", "10.0.1.2"):
+        assert first.copies(ip) == second.copies(ip)
+    assert second.copies() == [16, 16, 1, 1, 1, 1, 4]
+
+
+# --- zones -------------------------------------------------------------------------------------------------
+
+
+async def test_each_caller_prefers_its_zone_until_its_workload_moves(shop):
+    await shop.add_providers("aabbcc")
+    await shop.place_callers("abc")
+    await shop.set(prefer_zone=0.7)
+    spring, other = await shop.connect(), await shop.connect("10.0.1.2", NACOS_SPRING="false")
+    first = (await spring.subscribe())[1]["serviceInfo"]
+    assert count_copies(first) == [16, 16, 1, 1, 1, 1]
+    assert {host["clusterName"] for host in first["hosts"]} == {"DEFAULT"}
+    hosts = (await other.subscribe())[1]["serviceInfo"]["hosts"]
+    assert list_values(hosts, lambda host: host["weight"]) == [1, 1, 16, 16, 1, 1]
+    assert await shop.describe() == [("shop/deployment/web", 0.889, "")]
+
+    await report(shop.operator, make_report("10.0.1.3", "web", "c", state=ReportedState.DRAINING))
+    second = await spring.pushed()
+    assert count_copies(second) == [4, 4, 1, 1, 1, 1]
+    assert second["lastRefTime"] > first["lastRefTime"]
+    assert await shop.describe() == [("shop/deployment/web", 0.667, "overload")]
+    await shop.set()
+    assert count_copies(await spring.pushed()) == [1] * 6
+
+
+async def test_a_caller_that_is_reported_after_it_has_subscribed_receives_its_zone(shop):
+    await shop.add_providers("aabb")
+    await shop.place_callers("ab", 2)
+    await shop.set(prefer_zone=1)
+    caller = await shop.connect()
+    await caller.subscribe()
+    assert [reason for _, _, reason in await shop.describe()] == ["no_zone"]
+    await report(shop.operator, make_report("10.0.1.1", "web", "b", state=ReportedState.STARTING))
+    assert count_copies(await caller.pushed()) == [1, 1, 16, 16]
+
+
+async def test_lists_that_are_encoded_in_steps_reach_the_right_zone(shop):
+    await shop.add_providers("ab" * 120)
+    await shop.place_callers("ab")
+    callers = [await shop.connect(f"10.0.1.{n}") for n in (1, 2)]
+    for caller in callers:
+        await caller.subscribe()
+    await shop.set(prefer_zone=1)
+    assert [count_copies(await caller.pushed())[:2] for caller in callers] == [[8, 1], [1, 8]]
+    assert await shop.describe() == [("shop/deployment/web", 0.889, "long_list")]
+
+
+async def test_dubbo_providers_receive_the_zone_factor_in_their_metadata(shop):
+    await shop.add_providers("aabb", metadata=DUBBO)
+    await shop.place_callers("ab")
+    await shop.set(prefer_zone=1)
+    for is_for_spring in (True, False):
+        hosts = shop.hosts(is_for_spring=is_for_spring)
+        assert list_values(hosts, read_dubbo_weight) == [10_000, 10_000, 625, 625]
+
+
+async def test_the_preference_weakens_if_an_override_reduces_a_zone(shop):
+    await shop.add_providers("aabbcc")
+    await shop.place_callers("abc")
+    await shop.set(prefer_zone=1)
+    await shop.override(1, weight=0.1)
+    lists = [shop.copies(f"10.0.1.{n}") for n in (1, 2, 3)]
+    loads = [sum(copies[n] / sum(copies) for copies in lists) / 3 for n in range(6)]
+    assert max(loads) <= 1.26 / 5.1
+    assert lists[1][2] == pytest.approx(16 * lists[1][4], rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"strategy": "consistent-hash"}, "hashing"),
+        ({"protect_threshold": 1}, "protected"),
+        ({"split": [{"selector": "track=canary", "percent": 20}]}, "split"),
+    ],
+)
+async def test_some_settings_suspend_the_preference(shop, settings, reason):
+    await shop.add_providers("aabb")
+    await shop.add_providers("a", 5, metadata={"track": "canary"})
+    await shop.place_callers("ab")
+    await shop.set(prefer_zone=1, **settings)
+    assert count_copies((await (await shop.connect()).subscribe())[1]["serviceInfo"]) == [1] * 5
+    assert await shop.describe() == [("shop/deployment/web", None, reason)]
+
+
+async def test_the_preference_applies_to_a_subset_that_receives_everything(shop):
+    await shop.add_providers("aabb")
+    await shop.add_providers("a", 5, metadata={"track": "canary"})
+    await shop.place_callers("ab")
+    await shop.set(prefer_zone=1, split=[{"selector": "track=canary", "percent": 0}])
+    assert shop.copies() == [16, 16, 1, 1]
+
+
+async def test_callers_that_cannot_follow_are_named(shop):
+    await shop.add_providers("aabb")
+    await shop.place_callers("ab")
+    await shop.set(prefer_zone=1)
+    await (await shop.connect()).subscribe(clusters="DEFAULT")
+    assert shop.copies(clusters="DEFAULT") == [1] * 4
+    connect = functools.partial(connected, shop.registry.server.grpc_port)
+    async with (
+        connect(clientVersion=JAVA, labels={"AppName": "legacy"}) as spring,
+        connect(clientVersion="Nacos-Go-Client:v2.3.5", labels={"AppName": "go"}) as go,
+    ):
+        await spring.register(80, service="legacy", metadata={"preserved.register.source": "SPRING_CLOUD"})
+        await spring.subscribe()
+        await go.subscribe()
+        assert [(name, reason) for name, _, reason in await shop.describe()] == [
+            ("shop/deployment/web", "cluster_filter"),
+            ("", "go_sdk"),
+            ("", "not_annotated"),
+        ]
+        page = await shop.registry.text("/console/services/public/DEFAULT_GROUP/orders")
+        assert "It asks for specific instance clusters" in page
+        command = (
+            await asyncio.to_thread(
+                CliRunner().invoke, cli, ["--at", shop.registry.url, "describe", "orders"]
+            )
+        ).output
+        assert "Zones:      a (2), b (2)\n" in command
+        assert "  127.0.0.1: It cannot follow these settings until" in command
+
+
+async def test_the_sidecar_prefers_the_zone_of_pods_that_register_themselves(shop):
+    await shop.add_providers("abc")
+    await shop.set(prefer_zone=1)
+    sidecar = await shop.launcher.in_process_sidecar(shop.registry, CLUSTER="b")
+    for _ in range(6):
+        response = await shop.launcher.http.get(f"http://127.0.0.1:{sidecar.port}/services/orders/pick")
+        assert "10.0.0.2" in await response.text()
