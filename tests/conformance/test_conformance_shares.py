@@ -1,6 +1,6 @@
 """Spring and Dubbo callers follow weight overrides, slow start, and zones with their default settings.
 
-The operator's reports identify a pod by its address, so each provider has a loopback address of its own.
+The operator's reports identify a pod by its address, so each provider has a loopback address or a name of its own.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.timeout(900)
 ENVIRONMENT = {variable["name"]: variable["value"] for variable in (CACHE_VARIABLE, RIBBON_VARIABLE)}
 ROUTES = {"spring.cloud.gateway.routes": [{"id": "stock", "uri": "lb://stock", "predicates": ["Path=/who"]}]}
 PROVIDERS = {f"127.0.0.{n}": zone for n, zone in enumerate("aabbcc", 11)}
-FIRST, SECOND, *_, LAST = PROVIDERS
+FIRST, *_, LAST = PROVIDERS
 
 
 class Scene(contextlib.AsyncExitStack):
@@ -39,12 +39,12 @@ class Scene(contextlib.AsyncExitStack):
         super().__init__()
         self.registry = registry
 
-    async def start(self, **variables):
+    async def start(self, providers, **variables):
         self.operator = await self.enter_async_context(
             Client(self.registry.address, kind="operator", epoch=1)
         )
         self.publisher = await self.enter_async_context(Client(self.registry.address))
-        await report(self.operator, *(make_report(ip, "stock", zone) for ip, zone in PROVIDERS.items()))
+        await report(self.operator, *(make_report(ip, "stock", zone) for ip, zone in providers.items()))
         await self.place_callers("abc")
         port = free_port_pair()
         sidecar = Sidecar(
@@ -102,7 +102,7 @@ async def test_spring_follows_an_override_slow_start_and_zones(start_registry, t
     clients.require(kind)
     port, provider_port = free_port(), free_port()
     async with Scene(registry) as scene:
-        relay = await scene.start(NACOS_SPRING="true")
+        relay = await scene.start(PROVIDERS, NACOS_SPRING="true")
         http = await scene.enter_async_context(aiohttp.ClientSession())
         server = await asyncio.start_server(respond_with_address, list(PROVIDERS), provider_port)
         scene.callback(server.close)
@@ -153,7 +153,8 @@ async def test_dubbo_follows_an_override_and_zones(start_registry, tmp_path, dis
     registry, clients = await start_registry()
     clients.require("dubbo")
     async with Scene(registry) as scene, Applications(registry.server, tmp_path) as providers:
-        relay = await scene.start(NACOS_DUBBO="true")
+        pods = {f"pod-{n}.test": zone for n, zone in enumerate(PROVIDERS.values())}
+        relay = await scene.start(pods, NACOS_DUBBO="true")
         properties = {"dubbo.provider.warmup": "0"}
         await asyncio.gather(
             *(
@@ -161,25 +162,25 @@ async def test_dubbo_follows_an_override_and_zones(start_registry, tmp_path, dis
                 for name in ("local", "remote")
             )
         )
-        # Two processes stand in for the six pods, and their own registrations are taken offline.
+        registered = await registry.wait_for_native_instances(service, lambda found: len(found) == 2)
+        consumer = await (await scene.enter_async_context(Applications(relay, tmp_path))).consumer(discovery)
+        # Two processes stand in for the six pods. Dubbo rewrites loopback addresses, so the pods have names.
+        (consumer.log.parent / "hosts").write_text(f"127.0.0.1 localhost provider.test {' '.join(pods)}\n")
         ports = {}
-        for real in await registry.wait_for_native_instances(service, lambda found: len(found) == 2):
-            for ip, zone in PROVIDERS.items():
+        for real in registered:
+            for name, zone in pods.items():
                 if (zone == "a") == (real["metadata"]["name"] == "local"):
-                    ports[ip] = real["port"]
-                    await report(
-                        scene.publisher,
-                        Entry(service=service, ip=ip, port=real["port"], metadata=real["metadata"]),
-                    )
+                    ports[name] = real["port"]
+                    entry = Entry(service=service, ip=name, port=real["port"], metadata=real["metadata"])
+                    await report(scene.publisher, entry)
             path = f"/services/{service}/instances/{real['key']}/override"
             assert (await registry.ask("PUT", path, body={"enabled": False}))[0] < 300
-        consumer = await (await scene.enter_async_context(Applications(relay, tmp_path))).consumer(discovery)
         await wait_for_local_share(1 / 3, 0.03)
 
-        for ip in (FIRST, SECOND):
+        for ip in list(pods)[:2]:
             await scene.override(service, ip, ports[ip], 0.1)
         await wait_for_local_share(0.2 / 4.2, 0.01)
-        for ip in (FIRST, SECOND):
+        for ip in list(pods)[:2]:
             await scene.override(service, ip, ports[ip], None)
         await wait_for_local_share(1 / 3, 0.03)
 

@@ -298,7 +298,6 @@ http(
         "GET /nacos/v3/admin/cs/{listener,history/configs}",
         "GET /nacos/{v2,v3/admin}/ns/client{,/list,/publish/list,/subscribe/list}",
         "GET /nacos/{v2,v3/admin}/ns/client/service/{publisher,subscriber}/list",
-        "GET /namespaces/{namespace}/pod-access",
         "GET /nacos/prometheus",
         "GET /nacos/prometheus/namespaceId/{namespaceId}",
         "GET /nacos/prometheus/namespaceId/{namespaceId}/service/{service}",
@@ -315,6 +314,7 @@ http(
     ],
     query=NACOS_TARGET,
 )
+http("GET /namespaces/{namespace}/pod-access")
 http(
     "GET /nacos/{v1/ns/operator,v2/ns/operator,v2/ns/ops,v3/admin/ns/ops}/metrics",
     query={"onlyStatus": "false"},

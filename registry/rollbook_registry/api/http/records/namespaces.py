@@ -82,7 +82,7 @@ class NamespacesApi:
             read_route("/namespaces", "namespaces", self.list_namespaces,
                        Namespaces, "The readable namespaces that have a record or are not empty."),
             read_route(f"{namespace}/pod-access", "pod_access", self.describe_pod_access,
-                       PodAccess, "Which pods can use the namespace."),
+                       PodAccess, "Which pods can use the namespace.", is_record=False),
             write_route("PUT", namespace, "set_namespace", self.set_namespace,
                         NamespaceShown, "The namespace record was saved.", body=namespace_body),
             write_route("DELETE", namespace, "delete_namespace", self.delete_namespace,

@@ -39,9 +39,10 @@ def read_route(
     response: Any,
     description: str,
     *query: RouteParameter[Any],
+    is_record: bool = True,
 ) -> Route:
     path_parameters = _get_path_parameters(path)
-    headers = _ETAG if path_parameters else {}
+    headers = _ETAG if path_parameters and is_record else {}
     return Route(
         method="GET",
         path=path,
