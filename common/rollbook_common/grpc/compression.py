@@ -18,6 +18,8 @@ MIN_COMPRESSED_BYTES: Final = 2048
 """A smaller message needs only one or two packets, so compressing it would save little."""
 
 _LEVEL: Final = 3
+_REPETITIVE_LEVEL: Final = 6
+"""This level is slower, but it finds the earlier copy of a whole entry instead of a similar neighbor."""
 _GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
 
 
@@ -30,8 +32,9 @@ class CompressedMessage(bytes):
         return zlib.decompress(self, _GZIP_FORMAT)
 
 
-def compress_message(message: bytes) -> Steps[CompressedMessage]:
-    compressor, view = zlib.compressobj(_LEVEL, wbits=_GZIP_FORMAT), memoryview(message)
+def compress_message(message: bytes, *, is_repetitive: bool = False) -> Steps[CompressedMessage]:
+    level = _REPETITIVE_LEVEL if is_repetitive else _LEVEL
+    compressor, view = zlib.compressobj(level, wbits=_GZIP_FORMAT), memoryview(message)
     parts = []
     for start in range(0, len(message), BYTES_PER_STEP):
         parts.append(compressor.compress(view[start : start + BYTES_PER_STEP]))

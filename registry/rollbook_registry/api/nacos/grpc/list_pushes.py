@@ -114,7 +114,8 @@ class GrpcPushEncoder:
         yield
         push: FullListFrame
         if compress and len(data) >= MIN_COMPRESSED_BYTES:
-            push = _CompressedPush((yield from compress_message(message)))
+            is_repetitive = self.query.is_for_spring and self.query.audience.factor > 1
+            push = _CompressedPush((yield from compress_message(message, is_repetitive=is_repetitive)))
         else:
             push = FullListFrame(message)
         push.digest = digest_encoded_list(data)

@@ -52,6 +52,7 @@ MAX_AVERAGE_COPIES_WITHOUT_SPLIT: Final = 8
 MAX_LIST_BYTES: Final = 4 * 1024 * 1024
 """Repetition never makes a list larger than this. The Java client rejects messages above 10 MiB."""
 _ENTRY_BYTES: Final = 400  # without the metadata
+_BLOCK_INSTANCES: Final = 50
 
 _ROUNDING_MARGIN: Final = 1e-9
 
@@ -97,15 +98,17 @@ def repeat_by_factors(
         # The smallest shares have to be rounded up. A whole scale keeps the zone factors exact.
         scale = (max_length - len(serving)) / math.fsum(group.weight for group in groups)
         copies_by_group = {group: max(1, round(group.weight * (int(scale) or scale))) for group in sizes}
-    counted: list[tuple[Instance, int, int, int]] = []
-    for pairs in split_into_steps(list(zip(serving, groups, strict=True))):
-        for instance, group in pairs:
+    # Interleave the copies within blocks, because gzip finds an earlier copy only within 32 KiB.
+    pairs = list(zip(groups, serving, strict=True))
+    entries = []
+    for first in range(0, len(pairs), _BLOCK_INSTANCES):
+        counted = []
+        for rank, (group, instance) in enumerate(pairs[first : first + _BLOCK_INSTANCES]):
             copies = copies_by_group[group]
             entry = mark_copies(instance, copies, weights.get(instance.key, instance.weight))
-            counted.append((entry, copies, 0, len(counted)))
-        yield
-    others = [each for each in shown if not _can_serve(each, protected=protected)]
-    shown[:] = (yield from _interleave_copies(counted, Counter({0: len(counted)}))) + others
+            counted.append((entry, copies, 0, rank))
+        entries += yield from _interleave_copies(counted, Counter({0: len(counted)}))
+    shown[:] = entries + [each for each in shown if not _can_serve(each, protected=protected)]
 
 
 def repeat_entries(
