@@ -177,6 +177,30 @@ async def test_registered_weights_keep_their_effect_beside_an_override(shop):
     assert list_values(shop.hosts(is_for_spring=False), lambda host: host["weight"]) == [100, 300, 50]
 
 
+@pytest.mark.parametrize(
+    ("registered", "weight", "expected"),
+    [
+        ((5, 5, 1), 3, [3, 5, 5]),
+        ((1, 5, 5), 2, [2, 1, 1]),
+        ((1, 5, 5), 1, [1, 1, 1]),
+        ((0, 1, 1), 2, [2, 1, 1]),
+    ],
+)
+async def test_an_override_moves_traffic_in_its_own_direction(shop, registered, weight, expected):
+    for number, each in enumerate(registered, 1):
+        await shop.add_providers(" ", number, weight=each)
+    await shop.override(1, weight=weight)
+    assert shop.copies() == expected
+
+
+async def test_a_new_registered_weight_changes_the_share_of_an_override(shop):
+    await shop.add_providers("  ")
+    await shop.override(1, weight=2)
+    assert shop.copies() == [2, 1]
+    await shop.add_providers(" ", weight=4)
+    await until(lambda: shop.copies() == [1, 2])
+
+
 @pytest.mark.parametrize("count", [2, 30, 240])
 @pytest.mark.parametrize("weight", [0.001, 0.1, 0.37, 2.5, 10_000])
 async def test_an_override_is_accurate_and_omits_no_instance(shop, count, weight):
@@ -390,6 +414,56 @@ async def test_dubbo_providers_receive_the_zone_factor_in_their_metadata(shop):
     for is_for_spring in (True, False):
         hosts = shop.hosts(is_for_spring=is_for_spring)
         assert list_values(hosts, read_dubbo_weight) == [10_000, 10_000, 625, 625]
+
+
+@pytest.mark.parametrize("heavy", [{"weight": 10}, {"metadata": {"weight": "10"}}])
+async def test_the_limit_also_holds_for_springs_weighted_load_balancers(shop, heavy):
+    await shop.add_providers("aa")
+    await shop.add_providers("bbcc", 3, **heavy)
+    await shop.place_callers("abc")
+    await shop.set(prefer_zone=1)
+    lists = [shop.copies(f"10.0.1.{n}") for n in (1, 2, 3)]
+    for weights in ([1] * 6, [1, 1, 10, 10, 10, 10]):
+        shares = [[count * weight for count, weight in zip(each, weights, strict=True)] for each in lists]
+        for n, weight in enumerate(weights):
+            assert sum(each[n] / sum(each) for each in shares) / 3 <= 1.25 * weight / sum(weights)
+
+
+async def test_the_local_share_follows_the_callers_even_if_the_lists_stay_the_same(shop):
+    await shop.add_providers("aaaa")
+    await shop.add_providers("b", 5)
+    await shop.place_callers("ab")
+    await shop.set(prefer_zone=1)
+    await (await shop.connect()).subscribe()
+    copies, ((_, share, _),) = shop.copies(), await shop.describe()
+    await shop.place_callers("abb")
+    assert shop.copies() == copies
+    assert (await shop.describe())[0][1] < share - 0.1
+
+
+async def test_settings_that_cannot_take_effect_are_explained(shop):
+    await shop.place_callers("ab")
+    await report(shop.publisher, Entry(service="orders", ip="10.9.0.1", port=80))
+    await (await shop.connect()).subscribe()
+    for settings in ({"slow_start": 60}, {"prefer_zone": 1}):
+        await shop.set(**settings)
+        assert [reason for _, _, reason in await shop.describe()] == ["unknown_pods"]
+
+
+async def test_a_dubbo_interface_names_its_application_if_that_lacks_the_settings(shop):
+    await shop.add_providers("aabb", metadata={"interface": "Orders", "protocol": "tri", "path": "Orders"})
+    await report(
+        shop.publisher,
+        *(Entry(service="app", ip=f"10.0.0.{n}", port=80, metadata=DUBBO) for n in range(1, 5)),
+    )
+    await shop.place_callers("ab")
+    await shop.set(prefer_zone=1)
+    await (await shop.connect(NACOS_SPRING="false")).subscribe()
+    assert await shop.describe() == [("shop/deployment/web", None, "dubbo_application")]
+    await shop.registry.request("PUT", "/services/app/settings", json={"balancing": {"prefer_zone": 1}})
+    assert await shop.describe() == [("shop/deployment/web", 0.941, "")]
+    await shop.override(3, weight=0.9)
+    assert await shop.describe() == [("shop/deployment/web", None, "dubbo_application")]
 
 
 async def test_the_preference_weakens_if_an_override_reduces_a_zone(shop):

@@ -20,6 +20,7 @@ class ShareReason(StrEnum):
     PLAIN_LISTS = "plain_lists"
     GO_SDK = "go_sdk"
     BRIDGE = "bridge"
+    DUBBO_APPLICATION = "dubbo_application"
     PROVIDER = "provider"
     HTTP = "http"
     CLUSTER_FILTER = "cluster_filter"
@@ -28,6 +29,7 @@ class ShareReason(StrEnum):
     SPLIT = "split"
     HASHING = "hashing"
     ONE_ZONE = "one_zone"
+    UNKNOWN_PODS = "unknown_pods"
     FEW_INSTANCES = "few_instances"
     OVERLOAD = "overload"
     LONG_LIST = "long_list"
@@ -41,6 +43,9 @@ SHARE_REASONS: Final[dict[str, str]] = {
     ShareReason.PLAIN_LISTS: gettext_noop("It has opted out with the annotation rollbook.io/plain-lists."),
     ShareReason.GO_SDK: gettext_noop("It uses the Go SDK, whose frameworks may ignore these settings."),
     ShareReason.BRIDGE: gettext_noop("It is a bridge, whose Nacos clients cannot follow these settings."),
+    ShareReason.DUBBO_APPLICATION: gettext_noop(
+        "By default, Dubbo uses the application's service instead, which lacks these settings."
+    ),
     ShareReason.PROVIDER: gettext_noop("It provides this service, so it receives a plain list of its peers."),
     ShareReason.HTTP: gettext_noop("It uses the Nacos 1.x protocol, so it cannot prefer a zone."),
     ShareReason.CLUSTER_FILTER: gettext_noop(
@@ -54,12 +59,14 @@ SHARE_REASONS: Final[dict[str, str]] = {
     ShareReason.SPLIT: gettext_noop("Zones are ignored while a split sends traffic to several subsets."),
     ShareReason.HASHING: gettext_noop("Zones are ignored with the consistent-hash strategy."),
     ShareReason.ONE_ZONE: gettext_noop("It prefers no zone, because all its ready pods are in one zone."),
+    ShareReason.UNKNOWN_PODS: gettext_noop(
+        "Some instances have no known zone or start time. Check the annotations of their pods and the zone "
+        "labels of their nodes."
+    ),
     ShareReason.FEW_INSTANCES: gettext_noop(
         "Some of its pods are in a zone that has fewer than two serving pods of this service."
     ),
-    ShareReason.OVERLOAD: gettext_noop(
-        "A higher share would overload a zone, because its pods are spread differently than the instances."
-    ),
+    ShareReason.OVERLOAD: gettext_noop("A higher share would overload the instances in one of its zones."),
     ShareReason.LONG_LIST: gettext_noop("A higher share would make the instance list too large."),
     ShareReason.NO_SLOW_START: gettext_noop(
         "It ignores slow start, which requires the annotation rollbook.io/nacos-client: spring."
@@ -85,4 +92,5 @@ class CallerShare(msgspec.Struct, frozen=True, kw_only=True):
 
 def sort_caller_shares(shares: Iterable[CallerShare]) -> list[CallerShare]:
     """Remove the duplicates that the pods of a workload produce, and put the workloads first."""
-    return sorted(set(shares), key=lambda each: (each.ip, not each.reason, each.name, each.reason))
+    unique = {(each.ip, not each.reason, each.name, each.reason): each for each in shares}
+    return [unique[key] for key in sorted(unique)]

@@ -32,6 +32,9 @@ if TYPE_CHECKING:
 SPLIT_WEIGHT_KEY: Final = "rollbook.split.weight"
 """The metadata key whose value is ``REGISTERED:DERIVED``."""
 
+DUBBO_REVISION_KEY: Final = "dubbo.metadata.revision"
+"""The metadata key that identifies a registration for application-level discovery."""
+
 _DUBBO_MARKS: Final = {
     "weight": "rollbook.split.dubbo-weight",
     "dubbo.tag": "rollbook.split.dubbo-tag",
@@ -262,7 +265,7 @@ def mark_copies(instance: Instance, copies: int, weight: float) -> Instance:
 
 def is_dubbo_provider(metadata: dict[str, str]) -> bool:
     """Recognize the registrations for application-level and for interface-level discovery."""
-    return "dubbo.metadata.revision" in metadata or (
+    return DUBBO_REVISION_KEY in metadata or (
         "interface" in metadata and "protocol" in metadata and "path" in metadata
     )
 
@@ -280,6 +283,12 @@ def read_dubbo_weight(instance: Instance) -> int:
     with contextlib.suppress(ValueError):
         return min(max(int(metadata.get("weight", "")), 0), _MAX_DUBBO_WEIGHT)
     return _DEFAULT_DUBBO_WEIGHT
+
+
+def read_spring_weight(instance: Instance) -> int:
+    """Return the weight that Spring's weighted load balancer reads from the metadata."""
+    text = instance.metadata.get("weight", "")[:9]
+    return max(1, int(text)) if text.isdecimal() else 1
 
 
 def restore_weight(weight: float, metadata: dict[str, str]) -> tuple[float, dict[str, str]]:

@@ -69,6 +69,7 @@ class ConnectionMonitor:
         count_refusal: Callable[[str], None],
         record_rejection: Callable[[Problem, str], None],
         note_overload: Callable[[str], None],
+        has_too_much_unsent: Callable[[], bool],
     ) -> None:
         self._metrics = metrics
         self._count_refusal = count_refusal
@@ -119,7 +120,7 @@ class ConnectionMonitor:
         self.plaintext_counts = dict.fromkeys(HttpPortKind, 0)
         self.checks: list[Callable[[float], None]] = []
         """Additional timeout checks, each called periodically with the current time."""
-        self.has_too_much_unsent: Callable[[], bool] = lambda: False
+        self.has_too_much_unsent = has_too_much_unsent
         """Returns whether other clients have to wait because of the responses that have not been read."""
 
     def admit_client(

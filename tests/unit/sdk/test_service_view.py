@@ -76,7 +76,8 @@ def test_digest_depends_on_every_field_but_not_on_order():
         "healthy": False, "ready": False, "alive": False, "unconfirmed": True, "ephemeral": False,
         "instance_id": "i", "owner": "o", "metadata": {"a": "1"},
     }  # fmt: skip
-    assert set(different) == set(Instance.__struct_fields__)
+    # The algorithm is part of the protocol, so it cannot cover a field that older clients do not know.
+    assert set(different) == set(Instance.__struct_fields__) - {"pod_zone"}
     for field, value in different.items():
         fields = {name: getattr(base, name) for name in Instance.__struct_fields__}
         assert compute_instance_digest(Instance(**{**fields, field: value})) != compute_instance_digest(

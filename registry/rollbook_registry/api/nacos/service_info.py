@@ -23,7 +23,7 @@ from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT
 from rollbook.model.protect_threshold import reaches_threshold
 from rollbook_common.api.caller_shares import ShareReason
 from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
-from rollbook_common.nacos.split_weights import SplitWeights, pad_dubbo_timestamp
+from rollbook_common.nacos.split_weights import DUBBO_REVISION_KEY, SplitWeights, pad_dubbo_timestamp
 from rollbook_common.nacos_client.copy_marks import is_native
 from rollbook_common.program.pausable_computations import finish_steps, split_into_steps
 from rollbook_registry.api.nacos import service_names
@@ -174,9 +174,9 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
 
 def _make_placeholder_metadata(metadata: dict[str, str]) -> dict[str, str]:
     kept: dict[str, str] = {name: metadata[name] for name in _PLACEHOLDER_KEYS if name in metadata}
-    if "dubbo.metadata.revision" in metadata:
+    if DUBBO_REVISION_KEY in metadata:
         # dubbo-go skips an instance whose revision is 0, but panics if an instance has no Dubbo metadata.
-        kept["dubbo.metadata.revision"] = "0"
+        kept[DUBBO_REVISION_KEY] = "0"
     return kept
 
 
@@ -252,8 +252,8 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         shown, protected = yield from self._filter_instances(key, query, instances)
         factors = plan.compute_factors(query.audience, is_spring=query.is_for_spring) if plan else {}
         if plan and factors and query.is_for_spring and not (plan.is_dubbo or settings.balancing.split):
-            weights = dict.fromkeys(plan.overrides, plan.usual_weight)
-            yield from (b"" for _ in repeat_by_factors(shown, factors, weights, protected=protected))
+            steps = repeat_by_factors(shown, factors, plan.registered_weights, protected=protected)
+            yield from (b"" for _ in steps)
         elif factors or settings.balancing.split:
             steps = _derive_weights(shown, instances, query, settings, factors, protected=protected)
             yield from (b"" for _ in steps)
@@ -368,7 +368,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         self, key: ServiceKey, grouped_name: str, instance: Instance, *, healthy: bool
     ) -> HostInfo:
         settings, metadata = self._registry.settings, instance.metadata
-        if "dubbo.metadata.revision" in metadata and self._registry.catalog.durable_records.overrides:
+        if DUBBO_REVISION_KEY in metadata and self._registry.catalog.durable_records.overrides:
             override = self._registry.catalog.find_override(instance_ref(key, instance))
             if override is not None and override.metadata:
                 metadata = pad_dubbo_timestamp(metadata)

@@ -92,9 +92,8 @@ class RecordCommands:
             for each in (previous, override):
                 counterparts = list_counterpart_groups(self._groups, ref, each)
                 self._groups.pending_merges.update(dict.fromkeys(counterparts))
-                # An override with metadata also changes the timestamp of a Dubbo provider, and one with a
-                # weight can change the instance's share even if it equals the registered weight.
-                if each is not None and (each.metadata or each.weight is not None):
+                # An override with metadata also changes the timestamp of a Dubbo provider.
+                if each is not None and each.metadata:
                     self._groups.note_hidden_change(ref, *counterparts)
 
     def _apply_persistent_instance(

@@ -56,6 +56,7 @@ class InstanceLists:
         """The time at which each service last became empty. It may have gained instances since."""
 
     def update_services(self, now: float) -> None:
+        self._note_overridden_weights()
         put: dict[ServiceKey, list[Instance]] = {service: [] for service in self._groups.hidden_changes}
         self._groups.hidden_changes.clear()
         drop: dict[ServiceKey, list[InstanceKey]] = {}
@@ -78,6 +79,16 @@ class InstanceLists:
             self.update_service(service, (), keys, now)
         if self._groups.private_changes:
             self._publish_private_changes(now)
+
+    def _note_overridden_weights(self) -> None:
+        """An override hides a change to the registered weight, but Nacos lists depend on their ratio."""
+        groups, override_weights = self._groups, self._durable_records.override_weights
+        if not override_weights:
+            return
+        for group in filter(None, map(groups.get, groups.pending_merges)):
+            for one in group.listed:
+                if one.instance.weight in override_weights.get(one.service, ()):
+                    groups.hidden_changes[one.service] = None
 
     def _publish_private_changes(self, now: float) -> None:
         """Update the private instances. A new version triggers the pushes and advances ``lastRefTime``."""

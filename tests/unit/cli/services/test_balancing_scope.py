@@ -10,8 +10,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("option", ["--prefer-zone=0.7", "--strategy=round-robin", "--slow-start=30s"])
 async def test_a_balancing_setting_says_which_callers_it_does_not_affect(registry, run, option):
-    assert "do not affect Nacos clients" in (await run("settings", "set", "orders", option))[1]
-    assert "Nacos clients" not in (await run("settings", "set", "orders", "--proxy-attempts=2"))[1]
+    assert "rollbook.io/plain-lists" in (await run("settings", "set", "orders", option))[1]
+    assert "plain-lists" not in (await run("settings", "set", "orders", "--proxy-attempts=2"))[1]
     async with visitor(registry) as ann:
         form = await ann.open("/console/services/public/DEFAULT_GROUP/orders/settings")
-    assert "do not affect Nacos clients" in form
+    assert "rollbook.io/plain-lists" in form

@@ -297,3 +297,8 @@ def test_status_shows_whether_an_unready_pod_has_been_ready(seconds, was_ready):
     condition = {"type": "Ready", "status": "False", "lastTransitionTime": f"2026-01-01T00:00:{seconds}Z"}
     status = {"startTime": "2026-01-01T00:00:00Z", "conditions": [condition]}
     assert has_lost_readiness({"status": status}) is was_ready
+
+
+def test_a_pod_that_opts_out_of_repeated_entries_tells_its_sidecar():
+    pod, _ = admit("spring", {"rollbook.io/plain-lists": "true"})
+    assert env_of(pod)["ROLLBOOK_NACOS_PLAIN_LISTS"] == "true"

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from rollbook_common.api.caller_shares import CallerShare, ShareReason
+from rollbook_common.nacos.split_weights import DUBBO_REVISION_KEY
 from rollbook_common.program.pacing import run_and_measure
 from rollbook_registry.api.nacos.shares.plans import DEFAULT_AUDIENCE, Audience, SharePlan
 
@@ -93,19 +95,43 @@ class SharePlanner:
             ignores_weights = None  # The application calls this service through Dubbo, not through Spring.
         if ignores_weights:
             reason = ignores_weights
+        elif plan.is_dubbo and self._differs_from_application(key, plan):
+            reason = ShareReason.DUBBO_APPLICATION
         elif plan.find_audience(placement, is_spring=is_spring).is_provider:
             reason = ShareReason.PROVIDER
         elif plan.balancing.prefer_zone and (ignores_zone or not (placement and placement.zone)):
             reason = ignores_zone or ShareReason.NO_ZONE
         elif plan.balancing.prefer_zone and placement:
             _, local_share, reason = plan.find_preference(placement.workload, is_spring=is_spring)
-        if not reason and plan.balancing.slow_start and not (is_spring or plan.is_dubbo):
-            reason = ShareReason.NO_SLOW_START
+        if reason in {None, ShareReason.FEW_INSTANCES}:
+            reason = plan.find_gap(is_spring=is_spring) or reason
         if local_share is None and reason is None:
             return None
         return CallerShare(
             name=name, ip=ip, local_share=local_share and round(local_share, 3), reason=reason or ""
         )
+
+    def _differs_from_application(self, key: ServiceKey, plan: SharePlan) -> bool:
+        """Return whether a Dubbo interface has a zone preference or an override that its application lacks.
+
+        By default, a consumer subscribes to both services, but uses only the application's.
+        """
+        catalog = self._registry.catalog
+        service = catalog.get_service(key)
+        if service is None:
+            return False
+        # One provider is enough to find the application.
+        for provider in map(service.instances.__getitem__, [*plan.overrides, *islice(service.instances, 1)]):
+            groups = filter(None, map(catalog.groups.get, catalog.groups.groups_at_address(provider.ip)))
+            for one in (one for group in groups for one in group.listed):
+                if one.instance.port == provider.port and DUBBO_REVISION_KEY in one.instance.metadata:
+                    balancing = catalog.durable_records.subscriber_settings(one.service).balancing
+                    lacks_zones = plan.balancing.prefer_zone and not balancing.prefer_zone
+                    if lacks_zones or (
+                        provider.key in plan.overrides and one.instance.weight != provider.weight
+                    ):
+                        return True
+        return False
 
     async def keep_plans_current(self) -> None:
         while True:

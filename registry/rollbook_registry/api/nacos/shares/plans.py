@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import math
-import statistics
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import NO_PORT
 from rollbook.model.traffic_split import divide_traffic
 from rollbook_common.api.caller_shares import ShareReason
-from rollbook_common.nacos.split_weights import is_dubbo_provider, read_dubbo_weight
+from rollbook_common.nacos.split_weights import is_dubbo_provider, read_dubbo_weight, read_spring_weight
 from rollbook_registry.api.nacos.shares.repeated_entries import compute_max_entries
 from rollbook_registry.api.nacos.shares.slow_start import compute_slow_start, find_ready_time
 from rollbook_registry.api.nacos.shares.zone_factors import ZonePreference, ZoneSupply, choose_zone_factors
+from rollbook_registry.naming.model.merge import group_key, merge_entries
 from rollbook_registry.naming.model.overrides import instance_ref
 
 if TYPE_CHECKING:
@@ -53,9 +53,9 @@ class SharePlan:
         shown: The instances in a list without a cluster filter.
 
     Attributes:
-        usual_weight: The mean weight of the instances without a weight override.
-        overrides: The factor of each instance with a weight override, relative to ``usual_weight``. The other
-            instances have no factor, so that their registered weights keep the effect that they had.
+        registered_weights: The registered weight of each instance whose override changes it.
+        overrides: The ratio of those two weights. A load balancer that ignores registered weights thus keeps
+            ignoring them, and still sends less traffic to an instance whose weight is lowered.
     """
 
     def __init__(
@@ -67,17 +67,19 @@ class SharePlan:
         self._placements = catalog.groups.nacos_pods.placements
         self._pods: dict[str, Placement | None] = {}
         self._preferences: dict[tuple[str, bool], ZonePreference] = {}
-        self._supplies: dict[bool, tuple[dict[str, ZoneSupply], float]] = {}
+        self._supplies: dict[bool, tuple[list[dict[str, ZoneSupply]], float]] = {}
         pods = filter(None, (catalog.groups.nacos_pods.find_pod_at(each.ip) for each in shown))
         self._providers = {found.workload for pod in pods if (found := self._placements.by_pod.get(pod.uid))}
 
         candidates = [each for each in shown if each.port != NO_PORT and (each.healthy or protected)]
-        self.usual_weight, self.overrides = _find_override_factors(catalog, service, candidates)
+        registered = self.registered_weights = _find_registered_weights(catalog, service, candidates)
+        self.overrides = {i.key: i.weight / registered[i.key] for i in candidates if i.key in registered}
         serving = [each for each in candidates if each.weight]
         subsets = [
             each.instances for each in divide_traffic(self.balancing.split or (), serving) if each.share
         ]
         self._serving = [each for subset in subsets for each in subset]
+        self._has_unknown_pods = bool(self.balancing.prefer_zone) and not all(i.zone for i in self._serving)
 
         self.slow_start: dict[InstanceKey, float] = {}
         self.next_step_at = math.inf
@@ -85,6 +87,7 @@ class SharePlan:
             for subset in subsets:
                 ready_times = {each.key: find_ready_time(catalog.groups, each) for each in subset}
                 factors, next_step_at = compute_slow_start(ready_times, self.balancing.slow_start, wall)
+                self._has_unknown_pods |= not all(ready_times.values())
                 self.slow_start |= factors
                 self.next_step_at = min(self.next_step_at, next_step_at)
 
@@ -114,31 +117,36 @@ class SharePlan:
             return ZonePreference(reason=self._obstacle)
         if (workload, is_spring) not in self._preferences:
             if is_spring not in self._supplies:
-                self._supplies[is_spring] = self._measure_supply(is_spring=is_spring)
-            supply, max_entries = self._supplies[is_spring]
+                self._supplies[is_spring] = self._measure_supplies(is_spring=is_spring)
+            supplies, max_entries = self._supplies[is_spring]
             callers = self._placements.ready_pods.get(workload, Counter())
-            self._preferences[workload, is_spring] = choose_zone_factors(supply, callers, max_entries)
+            self._preferences[workload, is_spring] = choose_zone_factors(supplies, callers, max_entries)
         return self._preferences[workload, is_spring]
 
-    def _measure_supply(self, *, is_spring: bool) -> tuple[dict[str, ZoneSupply], float]:
-        """Return what each zone offers to one kind of caller, and the longest list that it can receive."""
+    def find_gap(self, *, is_spring: bool) -> ShareReason | None:
+        """Return why a setting misses some of the instances, or does not reach this kind of caller."""
+        if self._has_unknown_pods:
+            return ShareReason.UNKNOWN_PODS
+        if self.balancing.slow_start and not (is_spring or self.is_dubbo):
+            return ShareReason.NO_SLOW_START
+        return None
+
+    def _measure_supplies(self, *, is_spring: bool) -> tuple[list[dict[str, ZoneSupply]], float]:
+        """Return what the zones offer to each possible load balancer, and the longest list for the caller."""
+        serving, repeats_entries = self._serving, is_spring and not self.is_dubbo
+        if self.is_dubbo:
+            balancers = [[read_dubbo_weight(i) if is_dubbo_provider(i.metadata) else 0.0 for i in serving]]
+        elif is_spring and not self.balancing.split:
+            balancers = [
+                [1.0] * len(serving),  # Round robin is the default.
+                [self.registered_weights.get(i.key, i.weight) for i in serving],
+                [read_spring_weight(i) for i in serving],
+            ]
+        else:
+            balancers = [[i.weight for i in serving]]
         factors = self.compute_factors(DEFAULT_AUDIENCE, is_spring=is_spring)
-        repeats_entries = is_spring and not self.is_dubbo
-        capacities: defaultdict[str, list[float]] = defaultdict(list)
-        pods: defaultdict[str, set[str]] = defaultdict(set)
-        for each in self._serving:
-            if self.is_dubbo:
-                weight = read_dubbo_weight(each) if is_dubbo_provider(each.metadata) else 0.0
-            else:
-                # Spring follows registered weights only during a split.
-                weight = 1.0 if is_spring and not self.balancing.split else each.weight
-            if weight:
-                capacities[each.zone].append(weight * factors.get(each.key, 1.0))
-                pods[each.zone].add(each.owner or each.ip)
-        # The order of the instances differs between replicas, and `fsum` does not depend on it.
-        supply = {z: ZoneSupply(len(pods[z]), len(each), math.fsum(each)) for z, each in capacities.items()}
-        max_entries = compute_max_entries(self._serving) if repeats_entries and supply else math.inf
-        return dict(sorted(supply.items())), max_entries
+        supplies = [_measure_zones(serving, weights, factors) for weights in balancers]
+        return supplies, compute_max_entries(serving) if repeats_entries and serving else math.inf
 
     def compute_factors(self, audience: Audience, *, is_spring: bool) -> dict[InstanceKey, float]:
         """Return the factor of each instance that has one."""
@@ -165,23 +173,39 @@ class SharePlan:
                 del self._pods[uid]  # The pod is gone.
             elif current is not None and current != known:
                 return True
-        return len(self._pods) > MAX_REMEMBERED_PODS or any(
-            fresh.find_preference(workload, is_spring=is_spring).factors != known.factors
-            for (workload, is_spring), known in self._preferences.items()
-        )
+        for (workload, is_spring), preference in self._preferences.items():
+            if fresh.find_preference(workload, is_spring=is_spring).factors != preference.factors:
+                return True
+        # The lists stay the same, but what `describe` says about them may have changed.
+        self._preferences, self._has_unknown_pods = fresh._preferences, fresh._has_unknown_pods
+        return len(self._pods) > MAX_REMEMBERED_PODS
 
 
-def _find_override_factors(
+def _measure_zones(
+    instances: list[Instance], weights: list[float], factors: dict[InstanceKey, float]
+) -> dict[str, ZoneSupply]:
+    capacities: defaultdict[str, list[float]] = defaultdict(list)
+    pods: defaultdict[str, set[str]] = defaultdict(set)
+    for each, weight in zip(instances, weights, strict=True):
+        if weight:
+            capacities[each.zone].append(weight * factors.get(each.key, 1.0))
+            pods[each.zone].add(each.owner or each.ip)
+    # The order of the instances differs between replicas, and must not affect the rounding.
+    return {z: ZoneSupply(len(pods[z]), len(each), math.fsum(each)) for z, each in sorted(capacities.items())}
+
+
+def _find_registered_weights(
     catalog: Catalog, service: Service, instances: list[Instance]
-) -> tuple[float, dict[InstanceKey, float]]:
-    """Return the usual weight and the factors. If all instances would have the same factor, there is none."""
-    stored_weights = catalog.durable_records.override_weights.get(service.key, ())
-    weights, others = {}, []
+) -> dict[InstanceKey, float]:
+    override_weights = catalog.durable_records.override_weights.get(service.key, ())
+    found = {}
     for each in instances:
-        override = each.weight in stored_weights and catalog.find_override(instance_ref(service.key, each))
-        if override and override.weight is not None:
-            weights[each.key] = each.weight
-        elif each.weight:
-            others.append(each.weight)
-    usual = statistics.fmean(others) if others else max(weights.values(), default=0.0)
-    return usual, {key: weight / usual for key, weight in weights.items() if weight != usual}
+        if each.weight in override_weights:
+            entries = catalog.groups.get_entries(group_key(instance_ref(service.key, each)))
+            for one in merge_entries(entries).listed:
+                if (one.service, one.instance.key) == (
+                    service.key,
+                    each.key,
+                ) and one.instance.weight != each.weight:
+                    found[each.key] = one.instance.weight or 1.0
+    return found

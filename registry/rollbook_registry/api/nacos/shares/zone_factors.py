@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook_common.api.caller_shares import ShareReason
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
 MAX_FACTOR: Final = 16
 """With three equal zones, this factor keeps 89% of the calls local. Factors are powers of two, so that many
@@ -46,21 +46,24 @@ class ZonePreference(NamedTuple):
 
 
 def choose_zone_factors(
-    supply: Mapping[str, ZoneSupply], callers: Mapping[str, int], max_entries: float
+    supplies: Sequence[Mapping[str, ZoneSupply]], callers: Mapping[str, int], max_entries: float
 ) -> ZonePreference:
     """Return the preference of a workload that has ``callers`` ready pods in each zone.
 
     Instances and pods whose zone is unknown are under the empty name. ``max_entries`` limits the length of a
     list in which each local instance is repeated by the factor.
+
+    The registry does not know which load balancer a caller uses, so ``supplies`` has the capacities for each
+    possible one. The limit holds for all of them, and the local share is that of the first.
     """
-    total = sum(each.capacity for each in supply.values())
+    supply = supplies[0]
     instances, pods = sum(each.instances for each in supply.values()), sum(callers.values())
-    if not total or not pods:
+    if not instances or not pods:
         return ZonePreference()
-    local = {zone: supply.get(zone, ZoneSupply()) if zone else ZoneSupply() for zone in sorted(callers)}
-    factors = dict.fromkeys(local, MAX_FACTOR)
+    factors = dict.fromkeys(sorted(callers), MAX_FACTOR)
     reasons = set()
-    for zone, here in local.items():
+    for zone in factors:
+        here = _find_local(supply, zone)
         if here.instances == instances:
             factors[zone] = 1  # All calls are local anyway.
         elif len(callers) == 1 or here.pods < MIN_LOCAL_PODS:
@@ -71,14 +74,29 @@ def choose_zone_factors(
             reasons.add(ShareReason.LONG_LIST)
 
     while True:
-        # This is the fraction of all calls that each zone's pods send to one unit of remote capacity.
-        remote = {z: callers[z] / pods / (total + (factors[z] - 1) * local[z].capacity) for z in local}
-        loads = {z: total * (sum(remote.values()) + (factors[z] - 1) * remote[z]) for z in local}
-        busiest = max(loads, key=loads.__getitem__)
+        outcomes = [_predict_traffic(each, callers, factors) for each in supplies]
+        load, busiest = max((load, zone) for loads, _ in outcomes for zone, load in loads.items())
         # A zone with a factor of 1 cannot have a load above 1, so the loop ends.
-        if loads[busiest] <= MAX_LOAD + _ROUNDING_MARGIN:
+        if load <= MAX_LOAD + _ROUNDING_MARGIN:
             break
         factors[busiest] //= 2
         reasons.add(ShareReason.OVERLOAD)
-    local_share = sum(remote[zone] * factors[zone] * local[zone].capacity for zone in local)
-    return ZonePreference(factors, local_share, next((each for each in ShareReason if each in reasons), None))
+    return ZonePreference(
+        factors, outcomes[0][1], next((each for each in ShareReason if each in reasons), None)
+    )
+
+
+def _find_local(supply: Mapping[str, ZoneSupply], zone: str) -> ZoneSupply:
+    return supply.get(zone, ZoneSupply()) if zone else ZoneSupply()
+
+
+def _predict_traffic(
+    supply: Mapping[str, ZoneSupply], callers: Mapping[str, int], factors: Mapping[str, int]
+) -> tuple[dict[str, float], float]:
+    """Return the relative load of the instances in each of the callers' zones, and the local share."""
+    total, pods = sum(each.capacity for each in supply.values()), sum(callers.values())
+    local = {zone: _find_local(supply, zone).capacity for zone in factors}
+    # This is the fraction of all calls that each zone's pods send to one unit of remote capacity.
+    remote = {zone: callers[zone] / pods / (total + (factors[zone] - 1) * local[zone]) for zone in factors}
+    loads = {zone: total * (sum(remote.values()) + (factors[zone] - 1) * remote[zone]) for zone in factors}
+    return loads, sum(remote[zone] * factors[zone] * local[zone] for zone in factors)

@@ -21,7 +21,7 @@ ZONES = ("a", "b", "c", "d", "")
 
 def choose(providers, callers, max_entries=math.inf):
     supply = {zone: ZoneSupply(count, count, count) for zone, count in zip(ZONES, providers, strict=False)}
-    return choose_zone_factors(supply, +Counter(dict(zip(ZONES, callers, strict=False))), max_entries)
+    return choose_zone_factors([supply], +Counter(dict(zip(ZONES, callers, strict=False))), max_entries)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_no_placement_overloads_or_omits_an_instance_in_spring_lists(providers, 
 )
 def test_unequal_capacities_keep_to_the_limit(capacities, callers):
     supply = {zone: ZoneSupply(2, 2, capacity) for zone, capacity in zip(ZONES, capacities, strict=True)}
-    factors = choose_zone_factors(supply, dict(zip(ZONES, callers, strict=True)), math.inf).factors
+    factors = choose_zone_factors([supply], dict(zip(ZONES, callers, strict=True)), math.inf).factors
     received = Counter()
     for source, pods in zip(ZONES, callers, strict=True):
         weights = {z: supply[z].capacity * (factors[source] if z == source else 1) for z in ZONES}
