@@ -361,3 +361,16 @@ async def test_bridge_exports_only_while_the_pod_is_ready_and_overrides_end_with
         later = (dt.datetime.now(dt.UTC) + dt.timedelta(minutes=1)).isoformat()
         launcher.kube.put(pod | {"metadata": pod["metadata"] | {"uid": "next", "creationTimestamp": later}})
         await wait_for_no_overrides()
+
+
+async def test_the_nodes_zone_reaches_every_replica_without_changing_the_instance_cluster(scene):
+    def list_zones(replica):
+        instances = replica.catalog.get_service(ORDERS).instances.values()
+        return sorted((each.port, each.cluster, each.zone) for each in instances)
+
+    await scene.create_pod()
+    await scene.start_application()
+    expected = [(POD_PORT, "DEFAULT", "zone-a"), (OTHER_PORT, "DEFAULT", "")]
+    await timeouts.until(lambda: list_zones(scene.first) == list_zones(scene.second) == expected)
+    for replica in (scene.first, scene.second):
+        assert replica.catalog.groups.nacos_pods.placements.ready_pods == {"shop/pod/orders-1": {"zone-a": 1}}
