@@ -181,12 +181,15 @@ async def test_registered_weights_keep_their_effect_beside_an_override(shop):
     ("registered", "weight", "expected"),
     [
         ((5, 5, 1), 3, [3, 5, 5]),
-        ((1, 5, 5), 2, [2, 1, 1]),
+        ((1, 5, 5), 10, [2, 1, 1]),
+        ((0.1, 1, 1), 1, [1, 1, 1]),
         ((1, 5, 5), 1, [1, 1, 1]),
         ((0, 1, 1), 2, [2, 1, 1]),
     ],
 )
-async def test_an_override_moves_traffic_in_its_own_direction(shop, registered, weight, expected):
+async def test_an_override_neither_moves_traffic_the_wrong_way_nor_overloads_a_pod(
+    shop, registered, weight, expected
+):
     for number, each in enumerate(registered, 1):
         await shop.add_providers(" ", number, weight=each)
     await shop.override(1, weight=weight)

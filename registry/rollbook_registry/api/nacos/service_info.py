@@ -252,7 +252,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         shown, protected = yield from self._filter_instances(key, query, instances)
         factors = plan.compute_factors(query.audience, is_spring=query.is_for_spring) if plan else {}
         if plan and factors and query.is_for_spring and not (plan.is_dubbo or settings.balancing.split):
-            steps = repeat_by_factors(shown, factors, plan.registered_weights, protected=protected)
+            steps = repeat_by_factors(shown, factors, plan.base_weights, protected=protected)
             yield from (b"" for _ in steps)
         elif factors or settings.balancing.split:
             steps = _derive_weights(shown, instances, query, settings, factors, protected=protected)

@@ -126,10 +126,9 @@ class SharePlanner:
             for one in (one for group in groups for one in group.listed):
                 if one.instance.port == provider.port and DUBBO_REVISION_KEY in one.instance.metadata:
                     balancing = catalog.durable_records.subscriber_settings(one.service).balancing
-                    lacks_zones = plan.balancing.prefer_zone and not balancing.prefer_zone
-                    if lacks_zones or (
-                        provider.key in plan.overrides and one.instance.weight != provider.weight
-                    ):
+                    if plan.balancing.prefer_zone and not balancing.prefer_zone:
+                        return True
+                    if provider.key in plan.overrides and one.instance.weight != provider.weight:
                         return True
         return False
 

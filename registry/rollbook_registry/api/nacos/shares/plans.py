@@ -53,9 +53,8 @@ class SharePlan:
         shown: The instances in a list without a cluster filter.
 
     Attributes:
-        registered_weights: The registered weight of each instance whose override changes it.
-        overrides: The ratio of those two weights. A load balancer that ignores registered weights thus keeps
-            ignoring them, and still sends less traffic to an instance whose weight is lowered.
+        base_weights: The weight that each override is compared with (see `_find_base_weights`).
+        overrides: The ratio of each override to its base weight.
     """
 
     def __init__(
@@ -72,8 +71,8 @@ class SharePlan:
         self._providers = {found.workload for pod in pods if (found := self._placements.by_pod.get(pod.uid))}
 
         candidates = [each for each in shown if each.port != NO_PORT and (each.healthy or protected)]
-        registered = self.registered_weights = _find_registered_weights(catalog, service, candidates)
-        self.overrides = {i.key: i.weight / registered[i.key] for i in candidates if i.key in registered}
+        bases = self.base_weights = _find_base_weights(catalog, service, candidates)
+        self.overrides = {i.key: i.weight / bases[i.key] for i in candidates if i.key in bases}
         serving = [each for each in candidates if each.weight]
         subsets = [
             each.instances for each in divide_traffic(self.balancing.split or (), serving) if each.share
@@ -139,7 +138,7 @@ class SharePlan:
         elif is_spring and not self.balancing.split:
             balancers = [
                 [1.0] * len(serving),  # Round robin is the default.
-                [self.registered_weights.get(i.key, i.weight) for i in serving],
+                [self.base_weights.get(i.key, i.weight) for i in serving],
                 [read_spring_weight(i) for i in serving],
             ]
         else:
@@ -194,18 +193,37 @@ def _measure_zones(
     return {z: ZoneSupply(len(pods[z]), len(each), math.fsum(each)) for z, each in sorted(capacities.items())}
 
 
-def _find_registered_weights(
+def _find_base_weights(
     catalog: Catalog, service: Service, instances: list[Instance]
 ) -> dict[InstanceKey, float]:
-    override_weights = catalog.durable_records.override_weights.get(service.key, ())
+    """Return the weight that counts as one full share, for each instance whose override changes its share.
+
+    Callers that ignore registered weights give every instance a full share. An override that lowers a weight
+    reduces that share in proportion. An override that raises a weight counts only above the largest
+    registered weight, so that a canary that is raised from 0.1 to 1 does not receive ten shares.
+    """
+    override_weights = catalog.durable_records.override_weights.get(service.key)
+    if not override_weights:
+        return {}
+    registered = {
+        each.key: _find_registered_weight(catalog, service, each)
+        if each.weight in override_weights
+        else each.weight
+        for each in instances
+    }
+    largest = max(registered.values(), default=0.0)
     found = {}
     for each in instances:
-        if each.weight in override_weights:
-            entries = catalog.groups.get_entries(group_key(instance_ref(service.key, each)))
-            for one in merge_entries(entries).listed:
-                if (one.service, one.instance.key) == (
-                    service.key,
-                    each.key,
-                ) and one.instance.weight != each.weight:
-                    found[each.key] = one.instance.weight or 1.0
+        if each.weight < registered[each.key]:
+            found[each.key] = registered[each.key]
+        elif each.weight > largest:
+            found[each.key] = largest or 1.0
     return found
+
+
+def _find_registered_weight(catalog: Catalog, service: Service, instance: Instance) -> float:
+    entries = catalog.groups.get_entries(group_key(instance_ref(service.key, instance)))
+    for one in merge_entries(entries).listed:
+        if one.service == service.key and one.instance.key == instance.key:
+            return one.instance.weight
+    return instance.weight
