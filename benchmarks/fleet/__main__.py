@@ -5,7 +5,7 @@ exit status is 1 if a fleet does not return to Rollbook, a list lacks a running 
 r-nacos is only the baseline, so its problems do not affect the exit status.
 
 With --deployment, the server keeps running while the pods of a service that the whole fleet calls are
-replaced. The exit status is then also 1 if the relay or zones setup misses a target.
+replaced. The exit status is then also 1 if the relay or zones setup misses a target relative to r-nacos.
 
 With --publish, a configuration that the whole fleet listens to changes, and then the fleet reconnects. The
 exit status is 1 if a client does not receive the content, or if the direct setup misses a target.

@@ -40,6 +40,7 @@ FIGURES: Final = {
 TARGETS: Final = {"single_megabytes": 0.1, "single_cpu_ms": 0.8, "wave_cpu_ms": 1.5, "drop_ms": 0.4}
 """The highest acceptable ratios of Rollbook's medians to those of r-nacos."""
 ZONE_TARGETS: Final = {"single_megabytes": 0.25, "wave_megabytes": 0.25}
+"""The highest acceptable ratios for the ``zones`` setup."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -199,7 +199,7 @@ class Installation:
             yield generator
 
     async def request_as_operator(self, method: str, route: str, body: object = None) -> Any:
-        """Call a route of the popular service, and return the response."""
+        """Send an API request about the popular service with the operator's token, and return its JSON."""
         url = f"https://127.0.0.1:{self.server.port}/services/{load.POPULAR_SERVICE}/{route}"
         headers = {"Authorization": f"Bearer {self.issue_token('operator', OPERATOR_ACCOUNT)}"}
         async with aiohttp.ClientSession(headers=headers, raise_for_status=True) as http:

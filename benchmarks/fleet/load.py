@@ -71,7 +71,7 @@ def make_pods(count: int) -> list[Pod]:
 
 
 def spread_over_zones(pods: Sequence[Pod], popular_pods: int) -> list[Pod]:
-    """Give each pod the workload of its application, and place each workload evenly in the zones."""
+    """Assign each pod to its application's workload, and spread each workload evenly across the zones."""
     return [
         pod._replace(
             workload=f"deployment/app-{max(-1, (number - popular_pods) // PODS_PER_APPLICATION) + 1}",

@@ -84,7 +84,7 @@ async def measure_deployment(
         outcome = await deployment.deploy(installation, fleet, idle=given.idle, patience=given.patience)
         problems = outcome.list_problems()
         if setup == "zones":
-            # The figures mean nothing unless the callers have received the full preference.
+            # The results are valid only if every caller has the full zone preference.
             shares = (await installation.request_as_operator("GET", "split-callers"))["shares"]
             if not shares or any(each["reason"] for each in shares):
                 problems.append(f"not all callers prefer their zone: {shares[:1]}")

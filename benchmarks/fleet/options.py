@@ -105,7 +105,9 @@ def parse_options(description: str | None) -> argparse.Namespace:
         parser.error("--modeled-pods requires --replicated")
     has_operator = not {"production", "zones"}.isdisjoint(given.setups)
     if given.publish and (has_operator or given.profile or given.applications != ["spring"]):
-        parser.error("--publish does not support --profile, --applications, or the setups with an operator")
+        parser.error(
+            "--publish does not support --profile, --applications, or the production and zones setups"
+        )
     if given.replicated:
         given.setups = ["production"]
     given.saves_results = not given.quick and not given.profile

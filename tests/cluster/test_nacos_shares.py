@@ -1,7 +1,7 @@
-"""Rolling updates of providers and callers fail no call with a weight override, slow start, and zones.
+"""No call fails when providers and callers are updated with a weight override, slow start, and zones in use.
 
-The cluster has one node, so the test gives each new pod a zone through `rollbook.io/cluster`, in the way that
-a topology spread constraint would place it.
+The Kubernetes cluster has only one node, so the test simulates a topology spread constraint by assigning each
+new pod to a zone with `rollbook.io/cluster`.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def zoned_load(stage, provider, caller):
 
 
 @pytest.mark.parametrize("framework", ["spring", "dubbo"])
-def test_rolling_updates_of_providers_and_callers_fail_no_call(cluster, stage, tmp_path, framework):
+def test_no_call_fails_during_rolling_updates_of_providers_and_callers(cluster, stage, tmp_path, framework):
     def rollbook(*words):
         command = ("rollbook", *words, f"--namespace={stage.namespace}")
         return stage.kubectl.within(RELEASE_NAMESPACE)("exec", "deployment/rollbook-operator", "--", *command)

@@ -1,6 +1,7 @@
 """Spring and Dubbo callers follow weight overrides, slow start, and zones with their default settings.
 
-The operator's reports identify a pod by its address, so each provider has a loopback address or a name of its own.
+The operator's reports identify a pod by its address, so each provider has its own loopback address or host
+name.
 """
 
 from __future__ import annotations
@@ -90,7 +91,11 @@ async def test_spring_follows_an_override_slow_start_and_zones(start_registry, t
             return await response.text()
 
     async def wait_for_calls(*expected):
-        """Round robin is exact over one list. A failed call raises, so each transition is checked too."""
+        """Wait until each provider receives exactly the expected number of calls.
+
+        Round robin gives exact counts over each full pass through the list. A failed call raises an
+        exception, so this also checks that no call fails while the list changes.
+        """
 
         async def count_calls():
             calls = Counter([await call() for _ in range(sum(expected))])
@@ -164,7 +169,7 @@ async def test_dubbo_follows_an_override_and_zones(start_registry, tmp_path, dis
         )
         registered = await registry.wait_for_native_instances(service, lambda found: len(found) == 2)
         consumer = await (await scene.enter_async_context(Applications(relay, tmp_path))).consumer(discovery)
-        # Two processes stand in for the six pods. Dubbo rewrites loopback addresses, so the pods have names.
+        # Two processes stand in for the six pods. Dubbo rewrites loopback addresses, so use host names.
         (consumer.log.parent / "hosts").write_text(f"127.0.0.1 localhost provider.test {' '.join(pods)}\n")
         ports = {}
         for real in registered:

@@ -1,4 +1,4 @@
-"""Nacos callers behind a sidecar receive weight overrides, slow start, and zone preference in their lists."""
+"""The lists of Nacos callers behind a sidecar reflect weight overrides, slow start, and zone preference."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ async def test_a_weight_override_is_pushed_to_spring_and_then_withdrawn(shop):
     assert (await caller.pushed())["hosts"] == plain
 
 
-async def test_registered_weights_keep_their_effect_beside_an_override(shop):
+async def test_registered_weights_still_apply_when_an_instance_has_an_override(shop):
     for number, weight in enumerate([100, 300, 200], 1):
         await shop.add_providers(" ", number, weight=weight)
     assert shop.copies() == [1, 1, 1]
@@ -186,7 +186,9 @@ async def test_registered_weights_keep_their_effect_beside_an_override(shop):
         ((0, 1, 1), 2, [2, 1, 1]),
     ],
 )
-async def test_an_override_moves_traffic_in_its_own_direction(shop, registered, weight, expected):
+async def test_an_override_scales_traffic_by_its_ratio_to_the_registered_weight(
+    shop, registered, weight, expected
+):
     for number, each in enumerate(registered, 1):
         await shop.add_providers(" ", number, weight=each)
     await shop.override(1, weight=weight)
@@ -271,7 +273,7 @@ async def test_a_new_pod_warms_up_in_three_pushes(shop):
         pushes.append(await caller.pushed())
     assert list(map(count_copies, pushes)) == [[8, 8, 8, 1], [4, 4, 4, 1], [2, 2, 2, 1], [1, 1, 1, 1]]
     assert len({each["lastRefTime"] for each in pushes}) == 4
-    # The next push to the other caller is for a real change, so it has received none in between.
+    # The other caller's next push contains the added instance, which shows that the steps sent it no pushes.
     await shop.add_providers(" ", 5)
     assert count_copies(await other.pushed()) == [1] * 5
 
@@ -342,8 +344,8 @@ async def test_a_pod_that_the_operator_registers_warms_up_too(shop):
     assert READY_AT_KEY.encode() not in shop.encode()
 
 
-async def test_a_restart_and_another_replica_give_the_same_lists(open_shop):
-    """Nothing but the reports and the time determines a list, so their order and history do not matter."""
+async def test_lists_do_not_depend_on_the_order_of_reports(open_shop):
+    """A list depends only on the current reports and the time, and not on the order of earlier reports."""
     first, second = await open_shop("first"), await open_shop("second")
     second.now = first.now
     for shop in (first, second):
@@ -385,7 +387,7 @@ async def test_each_caller_prefers_its_zone_until_its_workload_moves(shop):
     assert count_copies(await spring.pushed()) == [1] * 6
 
 
-async def test_a_caller_that_is_reported_after_it_has_subscribed_receives_its_zone(shop):
+async def test_a_caller_prefers_its_zone_if_its_pod_is_reported_after_it_subscribes(shop):
     await shop.add_providers("aabb")
     await shop.place_callers("ab", 2)
     await shop.set(prefer_zone=1)
@@ -417,7 +419,7 @@ async def test_dubbo_providers_receive_the_zone_factor_in_their_metadata(shop):
 
 
 @pytest.mark.parametrize("heavy", [{"weight": 10}, {"metadata": {"weight": "10"}}])
-async def test_the_limit_also_holds_for_springs_weighted_load_balancers(shop, heavy):
+async def test_the_load_limit_also_applies_to_weighted_spring_load_balancers(shop, heavy):
     await shop.add_providers("aa")
     await shop.add_providers("bbcc", 3, **heavy)
     await shop.place_callers("abc")
@@ -429,7 +431,7 @@ async def test_the_limit_also_holds_for_springs_weighted_load_balancers(shop, he
             assert sum(each[n] / sum(each) for each in shares) / 3 <= 1.25 * weight / sum(weights)
 
 
-async def test_the_local_share_follows_the_callers_even_if_the_lists_stay_the_same(shop):
+async def test_the_reported_local_share_is_updated_even_if_the_lists_are_unchanged(shop):
     await shop.add_providers("aaaa")
     await shop.add_providers("b", 5)
     await shop.place_callers("ab")
@@ -450,7 +452,7 @@ async def test_settings_that_cannot_take_effect_are_explained(shop):
         assert [reason for _, _, reason in await shop.describe()] == ["unknown_pods"]
 
 
-async def test_a_dubbo_interface_names_its_application_if_that_lacks_the_settings(shop):
+async def test_a_dubbo_interface_reports_that_its_application_lacks_the_settings(shop):
     await shop.add_providers("aabb", metadata={"interface": "Orders", "protocol": "tri", "path": "Orders"})
     await report(
         shop.publisher,
@@ -466,7 +468,7 @@ async def test_a_dubbo_interface_names_its_application_if_that_lacks_the_setting
     assert await shop.describe() == [("shop/deployment/web", None, "dubbo_application")]
 
 
-async def test_the_preference_weakens_if_an_override_reduces_a_zone(shop):
+async def test_the_preference_weakens_if_an_override_reduces_the_capacity_of_a_zone(shop):
     await shop.add_providers("aabbcc")
     await shop.place_callers("abc")
     await shop.set(prefer_zone=1)
@@ -494,7 +496,7 @@ async def test_some_settings_suspend_the_preference(shop, settings, reason):
     assert await shop.describe() == [("shop/deployment/web", None, reason)]
 
 
-async def test_the_preference_applies_to_a_subset_that_receives_everything(shop):
+async def test_the_preference_applies_to_a_subset_that_receives_all_traffic(shop):
     await shop.add_providers("aabb")
     await shop.add_providers("a", 5, metadata={"track": "canary"})
     await shop.place_callers("ab")
@@ -502,7 +504,7 @@ async def test_the_preference_applies_to_a_subset_that_receives_everything(shop)
     assert shop.copies() == [16, 16, 1, 1]
 
 
-async def test_callers_that_cannot_follow_are_named(shop):
+async def test_callers_that_cannot_follow_the_settings_are_listed_with_a_reason(shop):
     await shop.add_providers("aabb")
     await shop.place_callers("ab")
     await shop.set(prefer_zone=1)

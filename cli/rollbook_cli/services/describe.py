@@ -178,7 +178,7 @@ def _format_nacos_callers(found: dict[str, Any]) -> str:
         details = " ".join(filter(None, [share, SHARE_REASONS.get(each.reason, each.reason)]))
         lines.append(f"{' '.join(filter(None, [each.name, each.ip]))}: {details}")
     if found["has_more_callers"]:
-        lines.append("This list is incomplete, because it is too long or a replica is unreachable.")
+        lines.append("Some callers are not shown, because there are too many or a replica is unreachable.")
     return "\n".join(map(make_visible, lines))
 
 

@@ -95,8 +95,8 @@ def _format_settings(listed: SettingsListed) -> tuple[str, ...]:
     "--prefer-zone",
     type=float,
     help="Keep all traffic in the caller's zone while at least this fraction (0 to 1) of the zone's total "
-    "weight can receive traffic. Spring and Dubbo callers treat all values above 0 alike. Set to 0 to ignore "
-    "zones.",
+    "weight can receive traffic. For Spring and Dubbo callers, all values above 0 have the same effect. "
+    "Set to 0 to ignore zones.",
 )
 @click.option(
     "--slow-start",

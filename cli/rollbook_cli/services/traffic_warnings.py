@@ -59,7 +59,7 @@ _SUPPORT_TEXTS: Final = {
     ZERO_ONLY: "is the operator. Kubernetes Services skip subsets at 0% but ignore other percentages.",
     UNKNOWN_SUPPORT: "has not announced support for splits, so it may not follow them.",
     IGNORES_WEIGHTS: "is a Spring application, which ignores weights by default. Annotate its pod with "
-    "`rollbook.io/nacos-client: spring`, and not with `rollbook.io/plain-lists`.",
+    "`rollbook.io/nacos-client: spring`, and remove `rollbook.io/plain-lists` if it is set.",
     MAY_IGNORE_WEIGHTS: "uses the Go SDK, and may ignore weights, as the resolvers of go-zero and Kratos do.",
 }
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class ShareReason(StrEnum):
-    """Why a caller follows the settings only in part. If several reasons apply, the first one is shown."""
+    """Why a caller does not fully follow the settings. If several reasons apply, the first one is shown."""
 
     NOT_ANNOTATED = "not_annotated"
     PLAIN_LISTS = "plain_lists"
@@ -75,12 +75,12 @@ SHARE_REASONS: Final[dict[str, str]] = {
 
 
 class CallerShare(msgspec.Struct, frozen=True, kw_only=True):
-    """A calling workload, or a single Nacos client whose workload is unknown.
+    """Describes how a calling workload, or a Nacos client whose workload is unknown, follows the settings.
 
     Attributes:
         name: The workload, as in ``shop/deployment/orders``, or the name of the client.
         ip: The address of a single client. It is empty for a workload.
-        local_share: The expected fraction of calls that stay in their zone, if it is known.
+        local_share: The expected fraction of calls that stay in the caller's zone, if it is known.
         reason: A code such as ``overload`` that explains why the caller does not fully follow the settings.
     """
 
@@ -91,6 +91,6 @@ class CallerShare(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def sort_caller_shares(shares: Iterable[CallerShare]) -> list[CallerShare]:
-    """Remove the duplicates that the pods of a workload produce, and put the workloads first."""
+    """Merge the duplicate entries from the pods of a workload, and sort workloads before single clients."""
     unique = {(each.ip, not each.reason, each.name, each.reason): each for each in shares}
     return [unique[key] for key in sorted(unique)]

@@ -27,7 +27,7 @@ REASONS_BY_SUPPORT: Final = {
     MAY_IGNORE_WEIGHTS: ShareReason.GO_SDK,
     NO_SUPPORT: ShareReason.BRIDGE,
 }
-"""A Nacos client that does not follow splits does not follow other shares either."""
+"""A Nacos client that ignores splits also ignores weight overrides, slow start, and zone preference."""
 
 BALANCING_SCOPE: Final = gettext_noop(
     "The strategy applies only to the sidecar and the Python SDK. The zone preference and slow start also "
@@ -88,7 +88,7 @@ class SplitCallers(msgspec.Struct, frozen=True, kw_only=True):
         missing_replicas: The replicas that did not respond.
         settled: Whether the registry has completed its initial sync. Until then, clients may still reconnect.
         shares: How Nacos callers follow the weight overrides, slow start, and zone preference.
-        has_more_shares: Whether a replica has more than the 50 such callers that it lists.
+        has_more_shares: Whether ``shares`` is incomplete, because each replica reports at most 50 callers.
     """
 
     callers: list[SplitCaller]

@@ -19,7 +19,11 @@ MIN_COMPRESSED_BYTES: Final = 2048
 
 _LEVEL: Final = 3
 _REPETITIVE_LEVEL: Final = 6
-"""This level is slower, but it finds the earlier copy of a whole entry instead of a similar neighbor."""
+"""The compression level for lists with repeated entries.
+
+It is slower, but it searches far enough to match an earlier copy of the whole entry. The usual level stops
+at a nearby entry that is only similar.
+"""
 _GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
 
 

@@ -21,9 +21,10 @@ The value is the reason for the exclusion. Annotations cannot set the key, becau
 """
 
 READY_AT_KEY: Final = "rollbook.io/ready-at"
-"""Key in the metadata of the operator's entries and reports for the Unix time at which a pod became ready.
+"""Metadata key for the Unix time at which a pod became ready.
 
-A report has the value ``pending`` while the pod waits for its gate. Instances do not inherit this key.
+The operator sets it in its entries and pod reports, but the registry does not copy it to instances. In a pod
+report, the value is ``pending`` until Rollbook's readiness gate opens.
 """
 
 FROM_ZONE_KEY: Final = "rollbook.io/cluster-from-zone"

@@ -1,4 +1,6 @@
-"""Expresses traffic splits and other shares as weights, which is the only form that Nacos clients understand.
+"""Expresses shares of traffic as weights, which is the only form that Nacos clients understand.
+
+The shares come from a traffic split, weight overrides, slow start, and zone preference.
 
 Weights are small whole numbers, because some clients truncate or reject fractions, and round-robin balancers
 send long runs of requests to instances with large weights. A subset's fraction of the total weight differs
@@ -144,8 +146,8 @@ class SplitWeights:
     you call `apply`. All methods accept a list in parts, so that a large list does not block the event loop.
 
     Args:
-        factors: Multiply the shares of instances within their subsets. The factor of a Dubbo provider applies
-            only to the weight in its metadata.
+        factors: A multiplier for each instance's share within its subset. For a Dubbo provider, the factor
+            applies only to the weight in its metadata.
     """
 
     def __init__(
@@ -197,7 +199,7 @@ class SplitWeights:
                     self._dubbo.count(i, subset, dubbo_weight, is_listed=is_listed)
 
     def _weigh(self, instance: Instance, *, protected: bool) -> tuple[float, float | None]:
-        """Return an instance's weight within its subset, and its weight for Dubbo if it is a provider."""
+        """Return an instance's weight within its subset, and its Dubbo weight if it is a Dubbo provider."""
         weight = instance.weight if instance.enabled and (instance.healthy or protected) else 0.0
         factor = self._factors.get(instance.key, 1.0)
         if is_dubbo_provider(instance.metadata):
@@ -256,7 +258,7 @@ def make_repeatable(derived: Instance, copies: int) -> Instance:
 
 
 def mark_copies(instance: Instance, copies: int, weight: float) -> Instance:
-    """Prepare an instance without derived values to be listed ``copies`` times, each with this weight."""
+    """Prepare an instance without a derived weight to be listed ``copies`` times, each with ``weight``."""
     metadata = instance.metadata | {_COPIES_KEY: str(copies)}
     if weight != instance.weight:
         metadata[SPLIT_WEIGHT_KEY] = f"{instance.weight}:{weight}"

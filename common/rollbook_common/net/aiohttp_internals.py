@@ -269,7 +269,8 @@ class SharedBodyResponse(web.Response):
 
     async def write_eof(self, data: bytes = b"") -> None:
         await super().write_eof(data)
-        self._body = None  # aiohttp keeps the response for as long as the connection stays open.
+        # Release the body, because aiohttp keeps the response for as long as the connection stays open.
+        self._body = None
 
 
 class AlreadySentResponse(web.StreamResponse):

@@ -186,7 +186,8 @@ def create_entries(
             raise InvalidAnnotationsError(_to_annotation_problem(problem, entry)) from None
         if ready and ready_at:
             timed = msgspec.structs.replace(entry, metadata=entry.metadata | {READY_AT_KEY: str(ready_at)})
-            with contextlib.suppress(Problem):  # A pod whose metadata is at the limit has no slow start.
+            # If the extra key would exceed the metadata limit, register the pod without slow start.
+            with contextlib.suppress(Problem):
                 result[-1] = check_entry(timed)
     return tuple(result)
 

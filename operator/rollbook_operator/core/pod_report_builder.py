@@ -136,13 +136,14 @@ def create_pod_reports(pod: Mapping[str, Any], state: ReportedState, node_zone: 
     # report. Including the restart count ensures that every restart produces one.
     details["restarts"] = str(count_restarts(pod))
     details[WORKLOAD_KEY] = find_workload(metadata)[0]
-    # The zone has the same form as the instance cluster of a pod that the operator registers.
+    # Normalize the zone like the instance cluster of a pod that the operator registers, so that they match.
     cluster = (metadata.get("annotations") or {}).get(CLUSTER, DEFAULT_CLUSTER).strip()
     zone = cluster_from_zone(node_zone if cluster == DEFAULT_CLUSTER else cluster)
     if zone != DEFAULT_CLUSTER:
         details[ZONE_KEY] = zone
     if state is ReportedState.READY and (ready_at := read_ready_time(pod, includes_own_gate=True)):
-        # Without a probe, the containers are ready long before the application registers and the gate opens.
+        # Without a readiness probe, the containers are ready long before the application registers. Slow
+        # start therefore begins only when the readiness gate opens.
         details[READY_AT_KEY] = "pending" if awaits_readiness_gate(pod) else str(ready_at)
     if has_short_cache(pod["spec"]):
         details[SHORT_CACHE_KEY] = "true"

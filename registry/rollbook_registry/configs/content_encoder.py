@@ -1,4 +1,4 @@
-"""Makes the readers of large configurations take turns, and wait while too many bytes are unsent."""
+"""Throttles reads of large configurations, and delays them while too many bytes are waiting to be sent."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import StoredConfig
 
 RETRY_DELAY: Final = 0.1
-"""Seconds between checks for room, which are needed because no event reports that an encoding was sent."""
+"""Seconds between checks of the unsent bytes. No event reports that an encoding was sent, so poll instead."""
 
 
 class ContentEncoder(SharedEncodings):
-    """Retries the reads that have to wait. The connection monitor disconnects stalled readers meanwhile.
+    """Queues large reads while the limit on unsent bytes is exceeded, and retries them periodically.
 
-    Slow readers are not disconnected, so one read can exceed the limit at each check. It is the newest read,
-    because the older ones may all belong to stalled clients.
+    In the meantime, the connection monitor frees memory by disconnecting clients that have stopped reading.
+    It does not disconnect clients that are merely slow, and those could block the queue for a long time. Each
+    check therefore lets one read exceed the limit. It chooses the newest read, because the older reads may
+    all belong to stalled clients.
     """
 
     def __init__(self) -> None:
@@ -31,7 +33,10 @@ class ContentEncoder(SharedEncodings):
         self._waiting: dict[Callable[[], None], None] = {}
 
     async def wait_for_turn(self) -> None:
-        """The turn ends before the response is sent, so a stalled client does not keep it."""
+        """Wait until the event loop can handle another large read.
+
+        The turn ends before the response is sent, so a stalled client cannot keep other readers from theirs.
+        """
         await wait_for_turn(self._turns)
 
     async def encode_when_room(

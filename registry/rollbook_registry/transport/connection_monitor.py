@@ -121,7 +121,7 @@ class ConnectionMonitor:
         self.checks: list[Callable[[float], None]] = []
         """Additional timeout checks, each called periodically with the current time."""
         self.has_too_much_unsent = has_too_much_unsent
-        """Returns whether other clients have to wait because of the responses that have not been read."""
+        """Returns whether unsent responses exceed their limit, so that other clients have to wait."""
 
     def admit_client(
         self, connection: MonitoredConnection, port_kind: HttpPortKind, address: str

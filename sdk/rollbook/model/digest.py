@@ -1,6 +1,7 @@
 """Digests that let clients and replicas compare instance lists without transferring them.
 
-Digests are part of the wire protocol, so the algorithm must never change. It does not cover ``pod_zone``.
+Digests are part of the wire protocol, so the algorithm must never change. For that reason, a digest does not
+include an instance's ``pod_zone``.
 """
 
 from __future__ import annotations

@@ -174,11 +174,11 @@ class Instance(msgspec.Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def zone(self) -> str:
-        """The zone of the pod, or else the instance cluster. It is empty if neither is known."""
+        """The pod's zone if it is known, and otherwise the instance cluster. It is empty for ``DEFAULT``."""
         return self.pod_zone or ("" if self.cluster == DEFAULT_CLUSTER else self.cluster)
 
     def is_in_zone(self, zone: str) -> bool:
-        """Return whether a caller's zone is the instance cluster or the zone of the pod."""
+        """Return whether ``zone`` matches either the instance cluster or the pod's zone."""
         return zone in {self.cluster, self.pod_zone}
 
     @property

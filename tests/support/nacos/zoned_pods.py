@@ -1,4 +1,4 @@
-"""Reports pods with a workload, a zone, and a ready time, in the form that the operator builds."""
+"""Builds pod reports with a workload, a zone, and a ready time, as the operator does."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LONG_AGO = 1_000_000_000
 
 
 def make_pod(ip, workload, ready_at=LONG_AGO):
-    """Return a ready pod of a Deployment. Its address also serves as its UID."""
+    """Return a ready pod of a Deployment. Its UID is derived from its address."""
     time = dt.datetime.fromtimestamp(ready_at, dt.UTC).isoformat()
     owner = {"controller": True, "kind": "ReplicaSet", "name": f"{workload}-abc"}
     return {

@@ -38,9 +38,9 @@ class RelayedPod(NamedTuple):
         ip: The pod's address, as far as the registry can verify it.
         identity: The identity for all requests on the connection. It is ``None`` if the sidecar did not
             authenticate with a pod token, in which case the application must log in itself.
-        runs_spring: Whether the pod's ``rollbook.io/nacos-client`` annotation includes ``spring``.
-        has_plain_lists: Whether a Spring pod has opted out of repeated entries. If so, ``runs_spring`` is
-            false.
+        runs_spring: Whether the pod's ``rollbook.io/nacos-client`` annotation includes ``spring``, and the
+            pod has not opted out of repeated entries.
+        has_plain_lists: Whether the pod runs Spring but has opted out of repeated entries.
         known_addresses: The pod's addresses according to the API server, if the registry had to look them up.
         namespace: The namespace that the default Nacos namespace stands for on this connection. The sidecar
             chooses it, which grants nothing, because permissions are checked afterward.

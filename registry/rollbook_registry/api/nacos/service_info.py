@@ -124,7 +124,10 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
 
     @property
     def zone_obstacle(self) -> ShareReason | None:
-        """Why the list has no zone factor. With Nacos 1.x, lookups and UDP pushes could disagree about it."""
+        """The reason why this list cannot have a zone preference, or ``None`` if it can.
+
+        Nacos 1.x clients are excluded because their lookups and UDP pushes could have different zone factors.
+        """
         if self.transport is not NacosTransport.GRPC:
             return ShareReason.HTTP
         return ShareReason.CLUSTER_FILTER if self.clusters else None
@@ -194,7 +197,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         return finish_steps(self._filter_instances(key, self.default_query, instances))
 
     def adapt_to_pod(self, key: ServiceKey, query: ServiceInfoQuery, uid: str) -> ServiceInfoQuery:
-        """Return the query of a relayed pod for the current version of a service."""
+        """Return ``query`` with the audience that a relayed pod has in the service's current version."""
         audience = self.shares.find_audience(
             key, uid, is_spring=query.is_for_spring, follows_zone=query.zone_obstacle is None
         )

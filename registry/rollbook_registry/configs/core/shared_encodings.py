@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import StoredConfig
 
 LARGE_CONTENT_BYTES: Final = 64 * 1024
-"""Readers of larger content take turns, and wait while the process is at its limit of unsent bytes."""
+"""Reads of content above this size are throttled, and they wait while `MAX_UNSENT_BYTES` is exceeded."""
 
 MAX_CACHED_BYTES: Final = 16 * 1024 * 1024
 MAX_UNSENT_BYTES: Final = 32 * 1024 * 1024
-"""The limit for the encodings that all connections together have yet to send, including their content."""
+"""The limit on the total size of unsent encodings across all connections, including their source content."""
 
 _ENTRY_OVERHEAD_BYTES: Final = 1024
 
@@ -40,16 +40,17 @@ class SharedEncodings:
     and an entry is used only for the very object from which it was encoded. Names, hashes, and version
     numbers would not be enough, because they can recur with a different data key or after a deletion.
 
-    An encoding can wait in the queue of gRPC, TLS, or the event loop, and none of them reports that it has
-    been sent. The sizes of the queues would also count a shared encoding once for each reader. The cache
-    therefore treats an encoding as unsent for as long as anything else refers to it.
+    An encoding can wait in a send queue of gRPC, TLS, or the event loop, and none of them reports when it has
+    been sent. Adding up the sizes of those queues would not work either, because it would count a shared
+    encoding once for each reader. The cache therefore checks an encoding's reference count, and treats it as
+    unsent for as long as anything outside the cache refers to it.
     """
 
     def __init__(self) -> None:
         self._entries: OrderedDict[tuple[int, Hashable], _Entry] = OrderedDict()
         self.cached_bytes = 0
         self.allows_one_more = False
-        """Whether the next large encoding is made even if the limit has been reached."""
+        """Whether the next large encoding is allowed even though `MAX_UNSENT_BYTES` is exceeded."""
 
     def encode_once(self, config: StoredConfig, form: Hashable, encode: Callable[[], bytes]) -> bytes | None:
         """Return the result of ``encode``, which must depend only on ``config`` and ``form``.
@@ -72,7 +73,10 @@ class SharedEncodings:
         return data
 
     def release_sent(self) -> bool:
-        """Evict the surplus encodings that have been sent, and return whether the limit is still exceeded."""
+        """Evict encodings that have been sent, until the cache is within `MAX_CACHED_BYTES`.
+
+        Return whether the remaining encodings still exceed `MAX_UNSENT_BYTES`.
+        """
         for _ in range(len(self._entries)):
             if self.cached_bytes <= MAX_CACHED_BYTES:
                 break

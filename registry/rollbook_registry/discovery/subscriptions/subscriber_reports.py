@@ -51,8 +51,8 @@ class CallerCount(NamedTuple):
 class ClientSubscription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A service that a client subscribes to, and the delivery state.
 
-    ``is_private`` means that the list is private. Only UDP subscriptions set it, ``split_support``, and
-    ``share``.
+    ``is_private`` means that the list is private. Only UDP subscriptions set ``is_private``,
+    ``split_support``, and ``share``.
     """
 
     service: ServiceKey

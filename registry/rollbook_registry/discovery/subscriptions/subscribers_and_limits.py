@@ -85,7 +85,7 @@ class Subscriber:
         raise NotImplementedError
 
     def find_encoding(self, _key: ServiceKey, /) -> ListEncoding:
-        """Return the encoding for the current version of a service."""
+        """Return the encoding that this subscriber needs for the current version of a service."""
         return self.encoding
 
     def encode_private_push(self, _key: ServiceKey, _revision: str, /) -> bytes | None:
@@ -123,7 +123,7 @@ class Subscriber:
         return FULL_SUPPORT
 
     def describe_share(self, _: ServiceKey, /) -> CallerShare | None:
-        """Return how a Nacos client follows the shares of a service, if there is anything to report."""
+        """Describe how a Nacos client follows weight overrides, slow start, and zones, if any apply."""
         return None
 
     def list_registered_services(self) -> Iterable[ServiceKey]:

@@ -13,18 +13,23 @@ if TYPE_CHECKING:
 
 
 class Placement(NamedTuple):
-    """``workload`` includes the Kubernetes namespace, as in ``shop/deployment/orders``."""
+    """A pod's workload and zone.
+
+    ``workload`` includes the Kubernetes namespace, as in ``shop/deployment/orders``.
+    """
 
     workload: str
     zone: str
 
 
 class PodPlacements:
-    """Only the operator's reports are used, so a pod cannot claim another zone or workload.
+    """Stores the placement of each pod, and counts the ready pods of each workload.
+
+    It uses only the operator's reports, so a pod cannot claim a different zone or workload.
 
     Attributes:
         ready_pods: The number of each workload's ready pods in each zone.
-        changes: Increases whenever a report changes.
+        changes: A counter that increases whenever a report changes.
     """
 
     def __init__(self) -> None:

@@ -53,7 +53,7 @@ class DurableRecords:
         self.overrides_by_port: dict[tuple[str, ServiceKey, int], set[EntryRef]] = {}
         """The keys of the overrides that belong to pods, indexed by pod UID, service, and port."""
         self.override_weights: dict[ServiceKey, Counter[float]] = {}
-        """The weights that the overrides of each service set."""
+        """For each service, the weights that its overrides set, and the number of overrides that set each."""
         self.service_metadata_size = 0
         """Total size of the metadata of all services, in bytes."""
         self.override_metadata_size = 0

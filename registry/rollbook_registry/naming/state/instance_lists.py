@@ -81,7 +81,11 @@ class InstanceLists:
             self._publish_private_changes(now)
 
     def _note_overridden_weights(self) -> None:
-        """An override hides a change to the registered weight, but Nacos lists depend on their ratio."""
+        """Give a service a new version if the registered weight behind an override may have changed.
+
+        An override replaces the registered weight, so the instance itself does not change in that case. Nacos
+        lists do change, because they depend on the ratio of the two weights.
+        """
         groups, override_weights = self._groups, self._durable_records.override_weights
         if not override_weights:
             return

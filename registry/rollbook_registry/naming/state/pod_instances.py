@@ -130,7 +130,7 @@ def _apply_pod_rule(groups: EntryGroups, ref: EntryRef, listed: ListedInstances)
         if not one.instance.ephemeral:
             result.append(one)
         elif rule is not PodRule.DUPLICATE:
-            # The zone must not replace the instance cluster, by which clients filter.
+            # Store the zone in its own field, because clients filter by the instance cluster.
             instance = msgspec.structs.replace(one.instance, pod_zone=zone) if zone else one.instance
             result.append(ListedInstance(one.service, rule.apply_to(instance)))
     return tuple(result)

@@ -50,7 +50,7 @@ class ConnectionLimits:
             probe.
         request_timeout: How long a client has to start a request, and then again to finish its headers.
         write_timeout: How long a client may leave responses unread.
-        urgent_write_timeout: The same timeout while the process is at its limit of unsent bytes.
+        urgent_write_timeout: The shorter write timeout that applies while too many bytes are unsent.
         refused_timeout: How long a rejected client has to send a request.
     """
 

@@ -299,6 +299,6 @@ def test_status_shows_whether_an_unready_pod_has_been_ready(seconds, was_ready):
     assert has_lost_readiness({"status": status}) is was_ready
 
 
-def test_a_pod_that_opts_out_of_repeated_entries_tells_its_sidecar():
+def test_the_plain_lists_annotation_is_passed_to_the_sidecar():
     pod, _ = admit("spring", {"rollbook.io/plain-lists": "true"})
     assert env_of(pod)["ROLLBOOK_NACOS_PLAIN_LISTS"] == "true"

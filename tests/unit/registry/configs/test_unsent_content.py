@@ -34,7 +34,7 @@ def make_content(number):
 
 
 def shrink_send_buffers(registry):
-    """Keep the kernel from taking a whole response, as it would on the loopback interface."""
+    """Prevent the kernel from buffering a whole response, which it would do on the loopback interface."""
     for connection in registry.server.connection_monitor.limiter:
         connection.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
 
@@ -136,7 +136,7 @@ async def test_stalled_readers_are_disconnected_when_too_much_content_is_unsent(
         assert read_metric_value(registry, "rollbook_connections_closed_total", reason="not_reading") > 0
 
 
-async def test_content_that_has_been_read_does_not_count_while_its_connection_stays_open(start):
+async def test_sent_content_is_released_even_if_its_connection_stays_open(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
     encodings = registry.server.configs.encodings
     await publish_contents(registry)
@@ -154,7 +154,7 @@ async def test_content_that_has_been_read_does_not_count_while_its_connection_st
         await until(lambda: not encodings.release_sent() and encodings.cached_bytes <= MAX_CACHED_BYTES)
 
 
-async def test_stalled_readers_of_one_version_count_once(start):
+async def test_content_that_stalled_readers_share_counts_once_toward_the_limit(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
     center, limiter = registry.server.configs, registry.server.connection_monitor.limiter
     await center.writer.publish(make_config_key("0", group="G"), b"a" * SIZE, author=Author("x"))

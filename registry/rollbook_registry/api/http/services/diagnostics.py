@@ -264,9 +264,10 @@ class DiagnosticsApi:
     async def list_split_callers(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the subscribers of a service that are not known to follow traffic splits.
 
-        Nacos clients receive a split as weights, so they are listed only if they have registered a Spring
-        application that lacks the annotation `rollbook.io/nacos-client: spring`. Clients that poll over HTTP
-        are not subscribers. Only authenticated clients receive the names of the subscribers.
+        Nacos clients receive a split as weights, so they are listed only if they may ignore weights. For
+        example, a Spring application is listed if it lacks the annotation `rollbook.io/nacos-client: spring`
+        or has opted out with `rollbook.io/plain-lists`. Clients that poll over HTTP are not subscribers. Only
+        authenticated clients receive the names of the subscribers.
 
         `shares` shows how Nacos callers follow the weight overrides, slow start, and zone preference.
         """
@@ -280,7 +281,7 @@ class DiagnosticsApi:
         known = {o: r for o, r in reports.items() if r is not None}
         callers = [caller for ordinal in sorted(known) for caller in known[ordinal].split_callers]
         shares = sort_caller_shares(each for report in known.values() for each in report.shares)
-        if not with_names:  # The name of a workload is no username, but that of a client can be.
+        if not with_names:  # A client's name can be a username, so hide it. Workload names are safe to show.
             shares = [msgspec.structs.replace(each, name="") if each.ip else each for each in shares]
         return make_json_response(
             SplitCallers(

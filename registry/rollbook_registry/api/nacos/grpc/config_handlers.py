@@ -77,7 +77,8 @@ class ConfigRequestHandlers:
             )
         # A gray release takes its type from the regular version, which can change independently.
         content_type = self._center.catalog.find_type(config)
-        # A response that echoes a request ID cannot be shared, but a large one counts as unsent bytes.
+        # A response that echoes a request ID cannot be shared. If it is large, it still goes through the
+        # cache, so that it counts toward the limit on unsent bytes.
         if request.request_id and len(config.content) <= LARGE_CONTENT_BYTES:
             return _make_query_response(config, content_type)
         is_shared = not request.request_id and self._center.subscriptions.has_several_listeners(key)

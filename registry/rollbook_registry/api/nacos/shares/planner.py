@@ -1,4 +1,4 @@
-"""Keeps a plan for each service that needs one, and publishes a new version when a plan is outdated."""
+"""Keeps the share plans up to date, and publishes a new version of a service when its plan is outdated."""
 
 from __future__ import annotations
 
@@ -23,14 +23,17 @@ if TYPE_CHECKING:
 
 CHECK_INTERVAL: Final = 1.0
 MAX_CPU_SHARE: Final = 0.05
-"""Plans are checked less often if that is necessary to stay within this share."""
+"""The maximum fraction of CPU time for checking plans. If the checks would need more, they run less often."""
 
 
 class SharePlanner:
-    """Plans depend only on replicated state and the time, so all replicas agree after their next check.
+    """Owns a `SharePlan` for each service that has a weight override, slow start, or zone preference.
+
+    A plan depends only on replicated state and the time, so all replicas agree after their next check.
 
     Args:
-        select: Returns the instances in a service's plain list, and whether it is protected.
+        select: Returns the instances in a service's list before any factors are applied, and whether the
+            service has reached its protection threshold.
     """
 
     def __init__(
@@ -43,7 +46,7 @@ class SharePlanner:
         self.wall: Callable[[], float] = time.time
 
     def find_plan(self, key: ServiceKey) -> SharePlan | None:
-        """Return the plan for a service's current version, or ``None`` if no setting calls for factors."""
+        """Return the plan for a service's current version, or ``None`` if no setting requires factors."""
         records = self._registry.catalog.durable_records
         if key not in records.override_weights:
             settings = records.service_settings.get(key)
@@ -82,8 +85,8 @@ class SharePlanner:
 
         Args:
             client: The name and the address to show if the caller's workload is unknown.
-            ignores_weights: Why the caller may follow no factor at all.
-            ignores_zone: Why the caller's lists cannot have a zone factor.
+            ignores_weights: The reason why the caller may ignore all factors, if there is one.
+            ignores_zone: The reason why the caller's lists cannot have a zone factor, if there is one.
         """
         plan = self.find_plan(key)
         if plan is None or not (plan.overrides or plan.balancing.prefer_zone or plan.balancing.slow_start):
@@ -114,7 +117,8 @@ class SharePlanner:
     def _differs_from_application(self, key: ServiceKey, plan: SharePlan) -> bool:
         """Return whether a Dubbo interface has a zone preference or an override that its application lacks.
 
-        By default, a consumer subscribes to both services, but uses only the application's.
+        The interface and the application are separate services. By default, a consumer subscribes to both but
+        uses only the application's service, so the settings of the interface have no effect.
         """
         catalog = self._registry.catalog
         service = catalog.get_service(key)
@@ -154,5 +158,5 @@ class SharePlanner:
             yield
 
     def _publish_version(self, key: ServiceKey) -> None:
-        # The callers whose lists stay the same receive no push.
+        # The new version is pushed only to the callers whose lists have changed.
         self._registry.apply(lambda catalog, now: catalog.instance_lists.publish_settings(key, now))

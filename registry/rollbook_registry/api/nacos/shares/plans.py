@@ -1,4 +1,4 @@
-"""Computes the factors for one version of a service."""
+"""Computes the factors that scale each instance's share of traffic, for one version of a service."""
 
 from __future__ import annotations
 
@@ -27,11 +27,13 @@ MAX_REMEMBERED_PODS: Final = 50_000
 
 
 class Audience(NamedTuple):
-    """What distinguishes one caller's list. Callers with the same audience share the encoded list.
+    """The properties of a caller that determine its list. Callers with equal audiences share an encoded list.
 
     Attributes:
-        is_provider: Whether the caller's workload provides the service. Such a caller usually wants to know
-            its peers, so factors never repeat its entries.
+        zone: The zone that the caller prefers, if any.
+        factor: The multiplier for the instances in that zone.
+        is_provider: Whether the caller's workload provides the service. Such a caller usually subscribes to
+            discover its peers, so factors never cause repeated entries in its list.
     """
 
     zone: str = ""
@@ -45,17 +47,18 @@ DEFAULT_AUDIENCE: Final = Audience()
 class SharePlan:
     """The factors of one version of a service.
 
-    Some clients discard a list whose version they have seen, so a list must never change within a version.
-    The plan therefore remembers each of its decisions, even if the time or the calling pods have changed
-    since. `is_outdated` shows when the service needs a new version instead.
+    Some clients discard a list if they have already seen its version, so a list must never change within a
+    version. The plan therefore caches each decision and keeps it even as time passes and calling pods change.
+    `is_outdated` detects when a decision would now be different, and the service then needs a new version.
 
     Args:
-        shown: The instances in a list without a cluster filter.
+        shown: The instances that a caller receives if it does not filter by instance cluster.
 
     Attributes:
-        registered_weights: The registered weight of each instance whose override changes it.
-        overrides: The ratio of those two weights. A load balancer that ignores registered weights thus keeps
-            ignoring them, and still sends less traffic to an instance whose weight is lowered.
+        registered_weights: The registered weight of each instance whose override sets a different weight.
+        overrides: The ratio of the override to the registered weight, for the same instances. Because the
+            factor is a ratio, a load balancer that ignores registered weights continues to ignore them, but
+            still sends less traffic to an instance whose weight has been lowered.
     """
 
     def __init__(
@@ -124,7 +127,7 @@ class SharePlan:
         return self._preferences[workload, is_spring]
 
     def find_gap(self, *, is_spring: bool) -> ShareReason | None:
-        """Return why a setting misses some of the instances, or does not reach this kind of caller."""
+        """Return the reason why a setting does not apply to some instances or to this kind of caller."""
         if self._has_unknown_pods:
             return ShareReason.UNKNOWN_PODS
         if self.balancing.slow_start and not (is_spring or self.is_dubbo):
@@ -132,7 +135,7 @@ class SharePlan:
         return None
 
     def _measure_supplies(self, *, is_spring: bool) -> tuple[list[dict[str, ZoneSupply]], float]:
-        """Return what the zones offer to each possible load balancer, and the longest list for the caller."""
+        """Return the zones' capacities under each possible load balancer, and the maximum list length."""
         serving, repeats_entries = self._serving, is_spring and not self.is_dubbo
         if self.is_dubbo:
             balancers = [[read_dubbo_weight(i) if is_dubbo_provider(i.metadata) else 0.0 for i in serving]]
@@ -154,7 +157,7 @@ class SharePlan:
         if self.is_dubbo:
             factors = dict(self.overrides)
         elif is_spring and not audience.is_provider:
-            # An override is already part of the weights that Spring follows during a split.
+            # During a split, entries are repeated by weight, and the weights already include the overrides.
             factors = {} if self.balancing.split else dict(self.overrides)
             for key, factor in self.slow_start.items():
                 factors[key] = factors.get(key, 1.0) * factor
@@ -164,7 +167,7 @@ class SharePlan:
         return factors
 
     def is_outdated(self, fresh: SharePlan) -> bool:
-        """Return whether a new plan for the same version would give any caller another list."""
+        """Return whether a new plan for the same version would give any caller a different list."""
         if (self.slow_start, self._providers) != (fresh.slow_start, fresh._providers):
             return True
         for uid, known in list(self._pods.items()):
@@ -176,7 +179,7 @@ class SharePlan:
         for (workload, is_spring), preference in self._preferences.items():
             if fresh.find_preference(workload, is_spring=is_spring).factors != preference.factors:
                 return True
-        # The lists stay the same, but what `describe` says about them may have changed.
+        # The lists are unchanged, but the local shares and reasons that `rollbook describe` shows may differ.
         self._preferences, self._has_unknown_pods = fresh._preferences, fresh._has_unknown_pods
         return len(self._pods) > MAX_REMEMBERED_PODS
 
@@ -190,7 +193,7 @@ def _measure_zones(
         if weight:
             capacities[each.zone].append(weight * factors.get(each.key, 1.0))
             pods[each.zone].add(each.owner or each.ip)
-    # The order of the instances differs between replicas, and must not affect the rounding.
+    # Replicas store the instances in different orders, so use `fsum`, whose result does not depend on order.
     return {z: ZoneSupply(len(pods[z]), len(each), math.fsum(each)) for z, each in sorted(capacities.items())}
 
 

@@ -3,7 +3,7 @@
 Spring Cloud LoadBalancer and Ribbon ignore weights and use round robin. Neither they nor the Nacos client
 remove duplicates, so an instance receives calls in proportion to how often it is listed. During a split,
 every entry has a weight of 1, so a load balancer that does use weights produces the same shares. Without a
-split, entries keep their registered weights, so that each load balancer treats them as it did before.
+split, entries keep their registered weights, so a load balancer that uses weights still follows them.
 
 Every caller has to parse the repeated entries, so the list is the shortest one that is even and accurate. A
 list is even if instances with the same subset and share are listed equally often. It is accurate if every
@@ -47,7 +47,7 @@ MAX_ENTRIES: Final = 1000
 MAX_AVERAGE_COPIES: Final = 4
 """A large service can exceed `MAX_ENTRIES`, up to this many entries per instance."""
 MAX_AVERAGE_COPIES_WITHOUT_SPLIT: Final = 8
-"""This is enough for a pod that has an eighth of a share, or for the highest zone factor with three zones."""
+"""This is enough for the first step of slow start, or for the highest zone factor with three zones."""
 
 MAX_LIST_BYTES: Final = 4 * 1024 * 1024
 """Repetition never makes a list larger than this. The Java client rejects messages above 10 MiB."""
@@ -69,7 +69,7 @@ def _can_serve(instance: Instance, *, protected: bool) -> bool:
 
 
 def compute_max_entries(serving: Sequence[Instance]) -> int:
-    """Return the length limit for a list of these instances without a split."""
+    """Return the maximum number of entries in a list of these instances if the service has no split."""
     largest = _ENTRY_BYTES + max(metadata_size(instance.metadata) for instance in serving)
     wanted = max(MAX_ENTRIES, MAX_AVERAGE_COPIES_WITHOUT_SPLIT * len(serving))
     return max(len(serving), min(wanted, MAX_LIST_BYTES // largest))
@@ -85,7 +85,8 @@ def repeat_by_factors(
     """List each instance of a service without a split in proportion to its factor, and at least once.
 
     Args:
-        weights: The registered weights to list in place of the overrides, which are part of the factors.
+        weights: The registered weights of the instances that have overrides. The list contains these weights,
+            because the factors already include the overrides.
     """
     serving = [each for each in shown if _can_serve(each, protected=protected)]
     groups = [_Group(0, factors.get(each.key, 1.0)) for each in serving]
@@ -95,10 +96,11 @@ def repeat_by_factors(
     max_length = compute_max_entries(serving)
     copies_by_group = yield from _find_even_copies(sizes, (), max_length)
     if copies_by_group is None:
-        # The smallest shares have to be rounded up. A whole scale keeps the zone factors exact.
+        # An accurate list would be too long, so round the smallest shares up to one copy. Use an integer
+        # scale if possible, because it keeps the zone factors exact.
         scale = (max_length - len(serving)) / math.fsum(group.weight for group in groups)
         copies_by_group = {group: max(1, round(group.weight * (int(scale) or scale))) for group in sizes}
-    # Interleave the copies within blocks, because gzip finds an earlier copy only within 32 KiB.
+    # gzip can refer to an earlier copy only within 32 KiB, so interleave small blocks of instances.
     pairs = list(zip(groups, serving, strict=True))
     entries = []
     for first in range(0, len(pairs), _BLOCK_INSTANCES):

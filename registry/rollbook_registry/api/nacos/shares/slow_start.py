@@ -1,7 +1,7 @@
-"""Decides how much of a full share a new pod receives from Spring callers.
+"""Computes the slow start factors, which reduce the traffic that Spring callers send to new pods.
 
-The time at which a pod became ready comes from Kubernetes, so replicas agree, and a restart of the registry
-or the operator warms up nothing.
+The time at which a pod became ready comes from Kubernetes. All replicas therefore compute the same factors,
+and restarting the registry or the operator does not restart a pod's warm-up.
 """
 
 from __future__ import annotations
@@ -19,15 +19,21 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.state.entry_groups import EntryGroups
 
 STEPS: Final = (1 / 8, 1 / 4, 1 / 2)
-"""The share in each third of the period. Each step costs one push."""
+"""A new pod's factor in each third of the slow start period. Each step requires one push to the callers."""
 
 MAX_LOAD: Final = 2.0
-"""The highest load of a warm pod, relative to the average. A rolling update can remove the warm pods faster
-than the new ones warm up, and the last warm pod would otherwise receive most of the calls."""
+"""The maximum load of a warm pod, relative to the average.
+
+A rolling update can remove the warm pods faster than the new pods warm up. Without this limit, the last warm
+pod would receive most of the calls.
+"""
 
 
 def find_ready_time(groups: EntryGroups, instance: Instance) -> float:
-    """Return when an instance's pod became ready. That is infinity if it still waits for its gate."""
+    """Return the Unix time at which an instance's pod became ready.
+
+    The result is infinity if the pod is still waiting for its readiness gate, and 0 if the time is unknown.
+    """
     entries = groups.nacos_pods.by_address.get(instance.ip, [])[:1] or groups.get_entries(instance.owner)
     for each in entries:
         if each.kind.is_operator and READY_AT_KEY in each.entry.metadata:
@@ -41,7 +47,7 @@ def find_ready_time(groups: EntryGroups, instance: Instance) -> float:
 def compute_slow_start(
     ready_times: Mapping[InstanceKey, float], period: float, wall: float
 ) -> tuple[dict[InstanceKey, float], float]:
-    """Return the factors of instances that share traffic, and the time at which to compute them again."""
+    """Return the factors for the instances of one subset, and the time at which to recompute them."""
     factors = dict.fromkeys(ready_times, 1.0)
     step_seconds, next_step_at = period / len(STEPS), math.inf
     for key, ready_at in ready_times.items():

@@ -1,10 +1,12 @@
 """Decides how strongly the pods of one calling workload prefer the instances in their own zone.
 
-The preference is as strong as it can be without overloading an instance. Each workload keeps to the limit by
-itself, so all workloads together keep to it too, whatever their request rates are. The registry therefore
-needs no traffic figures, and only assumes that the pods of a workload send equally many calls.
+The preference is as strong as possible without overloading an instance. The load limit is applied to each
+workload separately, so the combined traffic of all workloads also stays within it, whatever their request
+rates are. The registry therefore needs no traffic metrics. It assumes only that all pods of a workload send
+calls at the same rate.
 
-The result must depend on nothing but the arguments. With hysteresis, for example, replicas would disagree.
+The result must depend only on the arguments. If it depended on earlier results, as it would with hysteresis,
+replicas could disagree.
 """
 
 from __future__ import annotations
@@ -17,14 +19,20 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 MAX_FACTOR: Final = 16
-"""With three equal zones, this factor keeps 89% of the calls local. Factors are powers of two, so that many
-workloads can share few lists."""
+"""With three equal zones, this factor keeps 89% of the calls local.
+
+Factors are powers of two, so there are few distinct lists, and many workloads can share each encoded list.
+"""
 
 MAX_LOAD: Final = 1.25
-"""The highest load of an instance, relative to its load without a zone preference."""
+"""The maximum load of an instance, relative to its load without a zone preference."""
 
 MIN_LOCAL_PODS: Final = 2
-"""Spring's retries skip only one copy of a failed instance, so most would return to a single local pod."""
+"""The number of pods that a service needs in a zone before callers prefer that zone.
+
+When Spring retries a call, it skips only one copy of the failed instance. If that instance were the only one
+in the zone, most retries would reach it again.
+"""
 
 _ROUNDING_MARGIN: Final = 1e-9
 
@@ -48,13 +56,16 @@ class ZonePreference(NamedTuple):
 def choose_zone_factors(
     supplies: Sequence[Mapping[str, ZoneSupply]], callers: Mapping[str, int], max_entries: float
 ) -> ZonePreference:
-    """Return the preference of a workload that has ``callers`` ready pods in each zone.
+    """Return the zone preference of one calling workload.
 
-    Instances and pods whose zone is unknown are under the empty name. ``max_entries`` limits the length of a
-    list in which each local instance is repeated by the factor.
+    Instances and pods whose zone is unknown are counted under the empty string.
 
-    The registry does not know which load balancer a caller uses, so ``supplies`` has the capacities for each
-    possible one. The limit holds for all of them, and the local share is that of the first.
+    Args:
+        supplies: The capacity of each zone, once for each load balancer that the caller might use, because
+            the registry does not know which one it uses. The load limit applies to all these load balancers,
+            and the local share is computed for the first.
+        callers: The number of the workload's ready pods in each zone.
+        max_entries: The maximum length of a list after each local instance has been repeated by its factor.
     """
     supply = supplies[0]
     instances, pods = sum(each.instances for each in supply.values()), sum(callers.values())

@@ -322,7 +322,8 @@ class TaggedConfigs(ConfigListener):
         self._delayed.setdefault(key, md5)
 
     def send_delayed(self) -> None:
-        # Try each configuration only once, because it is delayed again if there is no room to encode it.
+        # `_send_config` puts a configuration back in the queue while too many bytes are unsent. Try each
+        # configuration only once, or this loop would never end.
         for _ in range(len(self._delayed or ())):
             if not self._delayed or self._transport.blocked:
                 return

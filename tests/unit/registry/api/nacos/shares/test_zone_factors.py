@@ -1,4 +1,4 @@
-"""The rule for zone factors keeps calls local without overloading an instance."""
+"""Zone factors keep calls local without overloading an instance."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ def choose(providers, callers, max_entries=math.inf):
         ((3,), (2,), [1], 1, None),
     ],
 )
-def test_examples(providers, callers, factors, local_share, reason):
+def test_typical_placements_have_the_expected_factors_and_local_share(
+    providers, callers, factors, local_share, reason
+):
     found = choose(providers, callers)
     assert (list(found.factors.values()), found.reason) == (factors, reason)
     assert found.local_share == pytest.approx(local_share, abs=0.006)
@@ -75,7 +77,7 @@ def test_no_placement_overloads_or_omits_an_instance_in_spring_lists(providers, 
     capacities=st.lists(st.floats(0.01, 100), min_size=5, max_size=5),
     callers=st.lists(st.integers(1, 12), min_size=5, max_size=5),
 )
-def test_unequal_capacities_keep_to_the_limit(capacities, callers):
+def test_zones_with_unequal_capacities_stay_within_the_load_limit(capacities, callers):
     supply = {zone: ZoneSupply(2, 2, capacity) for zone, capacity in zip(ZONES, capacities, strict=True)}
     factors = choose_zone_factors([supply], dict(zip(ZONES, callers, strict=True)), math.inf).factors
     received = Counter()
