@@ -525,7 +525,7 @@ async def test_callers_that_cannot_follow_the_settings_are_listed_with_a_reason(
             ("", "not_annotated"),
         ]
         page = await shop.registry.text("/console/services/public/DEFAULT_GROUP/orders")
-        assert "It asks for specific instance clusters" in page
+        assert "It filters by instance cluster" in page
         command = (
             await asyncio.to_thread(
                 CliRunner().invoke, cli, ["--at", shop.registry.url, "describe", "orders"]
@@ -542,3 +542,11 @@ async def test_the_sidecar_prefers_the_zone_of_pods_that_register_themselves(sho
     for _ in range(6):
         response = await shop.launcher.http.get(f"http://127.0.0.1:{sidecar.port}/services/orders/pick")
         assert "10.0.0.2" in await response.text()
+
+
+async def test_an_override_is_applied_once_in_a_service_that_also_has_dubbo_providers(shop):
+    await shop.add_providers("  ")
+    await shop.add_providers(" ", 3, metadata=DUBBO)
+    await shop.override(1, weight=0.1)
+    light, heavy, _ = list_values(shop.hosts(is_for_spring=False), lambda host: host["weight"])
+    assert light / heavy == pytest.approx(0.1)

@@ -41,15 +41,20 @@ SHARE_REASONS: Final[dict[str, str]] = {
         "It cannot follow these settings until its pods have the annotation rollbook.io/nacos-client: spring."
     ),
     ShareReason.PLAIN_LISTS: gettext_noop("It has opted out with the annotation rollbook.io/plain-lists."),
-    ShareReason.GO_SDK: gettext_noop("It uses the Go SDK, whose frameworks may ignore these settings."),
-    ShareReason.BRIDGE: gettext_noop("It is a bridge, whose Nacos clients cannot follow these settings."),
-    ShareReason.DUBBO_APPLICATION: gettext_noop(
-        "By default, Dubbo uses the application's service instead, which lacks these settings."
+    ShareReason.GO_SDK: gettext_noop("It uses the Go SDK, and some Go frameworks ignore these settings."),
+    ShareReason.BRIDGE: gettext_noop(
+        "It is a bridge, and the clients of its Nacos server cannot follow these settings."
     ),
-    ShareReason.PROVIDER: gettext_noop("It provides this service, so it receives a plain list of its peers."),
+    ShareReason.DUBBO_APPLICATION: gettext_noop(
+        "By default, Dubbo uses the application's service instead of this one. Apply the same settings to "
+        "that service."
+    ),
+    ShareReason.PROVIDER: gettext_noop(
+        "It provides this service, so its list has no repeated entries or zone preference."
+    ),
     ShareReason.HTTP: gettext_noop("It uses the Nacos 1.x protocol, so it cannot prefer a zone."),
     ShareReason.CLUSTER_FILTER: gettext_noop(
-        "It asks for specific instance clusters, so it prefers no zone."
+        "It filters by instance cluster, so zone preference does not apply."
     ),
     ShareReason.NO_ZONE: gettext_noop(
         "Its zone is unknown. Its pods need the annotation rollbook.io/nacos-client, and their nodes need "
@@ -58,16 +63,20 @@ SHARE_REASONS: Final[dict[str, str]] = {
     ShareReason.PROTECTED: gettext_noop("Zones are ignored while the protection threshold is reached."),
     ShareReason.SPLIT: gettext_noop("Zones are ignored while a split sends traffic to several subsets."),
     ShareReason.HASHING: gettext_noop("Zones are ignored with the consistent-hash strategy."),
-    ShareReason.ONE_ZONE: gettext_noop("It prefers no zone, because all its ready pods are in one zone."),
+    ShareReason.ONE_ZONE: gettext_noop(
+        "Zone preference does not apply, because all its ready pods are in one zone."
+    ),
     ShareReason.UNKNOWN_PODS: gettext_noop(
-        "Some instances have no known zone or start time. Check the annotations of their pods and the zone "
+        "Some instances have no known zone or ready time. Check the annotations of their pods and the zone "
         "labels of their nodes."
     ),
     ShareReason.FEW_INSTANCES: gettext_noop(
         "Some of its pods are in a zone that has fewer than two serving pods of this service."
     ),
-    ShareReason.OVERLOAD: gettext_noop("A higher share would overload the instances in one of its zones."),
-    ShareReason.LONG_LIST: gettext_noop("A higher share would make the instance list too large."),
+    ShareReason.OVERLOAD: gettext_noop(
+        "A stronger zone preference would overload the instances in one of its zones."
+    ),
+    ShareReason.LONG_LIST: gettext_noop("A stronger zone preference would make the instance list too large."),
     ShareReason.NO_SLOW_START: gettext_noop(
         "It ignores slow start, which requires the annotation rollbook.io/nacos-client: spring."
     ),

@@ -30,10 +30,11 @@ REASONS_BY_SUPPORT: Final = {
 """A Nacos client that ignores splits also ignores weight overrides, slow start, and zone preference."""
 
 BALANCING_SCOPE: Final = gettext_noop(
-    "The strategy applies only to the sidecar and the Python SDK. The zone preference and slow start also "
-    "reach annotated Spring callers, as repeated entries, so a caller that calls every entry needs the "
-    "annotation rollbook.io/plain-lists. Annotated Dubbo callers and gRPC clients with xDS follow only the "
-    "zone preference, and callers that use DNS or Kubernetes Services follow none of these settings."
+    "The strategy applies only to the sidecar and the Python SDK. Zone preference and slow start also apply "
+    "to annotated Spring callers, whose lists then contain repeated entries. If such a caller calls every "
+    "instance, annotate it with rollbook.io/plain-lists. Annotated Dubbo callers and gRPC clients with xDS "
+    "follow only the zone preference, and callers that use DNS or Kubernetes Services follow none of these "
+    "settings."
 )
 
 

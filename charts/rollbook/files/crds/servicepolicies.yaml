@@ -112,7 +112,7 @@ spec:
                           message: "invalid spec.balancing.strategy: must be at most 63 lowercase letters, digits, or hyphens, starting and ending with a letter or digit"
                     preferZone:
                       type: number
-                      description: Fraction of the total weight in the caller's zone that must be eligible for all traffic to stay in that zone. Spring and Dubbo callers treat all values above 0 alike. A value of 0 disables zone preference.
+                      description: Fraction of the total weight in the caller's zone that must be eligible for all traffic to stay in that zone. For Spring and Dubbo callers, all values above 0 have the same effect. A value of 0 disables zone preference.
                       minimum: 0
                       maximum: 1
                     slowStart:

@@ -64,7 +64,8 @@ class SharePlan:
     ) -> None:
         self.version = service.version
         self.balancing = catalog.durable_records.subscriber_settings(service.key).balancing
-        self.is_dubbo = any(is_dubbo_provider(each.metadata) for each in shown)
+        self._dubbo_providers = {each.key for each in shown if is_dubbo_provider(each.metadata)}
+        self.is_dubbo = bool(self._dubbo_providers)
         self._placements = catalog.groups.nacos_pods.placements
         self._pods: dict[str, Placement | None] = {}
         self._preferences: dict[tuple[str, bool], ZonePreference] = {}
@@ -153,7 +154,8 @@ class SharePlan:
         """Return the factor of each instance that has one."""
         factors: dict[InstanceKey, float] = {}
         if self.is_dubbo:
-            factors = dict(self.overrides)
+            # The weight of an instance that is not a Dubbo provider already includes its override.
+            factors = {key: self.overrides[key] for key in self._dubbo_providers & self.overrides.keys()}
         elif is_spring and not audience.is_provider:
             # During a split, entries are repeated by weight, and the weights already include the overrides.
             factors = {} if self.balancing.split else dict(self.overrides)

@@ -85,7 +85,7 @@ def repeat_by_factors(
     """List each instance of a service without a split in proportion to its factor, and at least once.
 
     Args:
-        weights: The weights to list in place of the overrides, which are part of the factors.
+        weights: The weights to list for the instances whose factors already include their overrides.
     """
     serving = [each for each in shown if _can_serve(each, protected=protected)]
     groups = [_Group(0, factors.get(each.key, 1.0)) for each in serving]
