@@ -133,7 +133,7 @@ class GrpcSubscriber(Subscriber):
     push_seconds = 75e-6  # through the relay and TLS
     encoding: GrpcPushEncoder
 
-    __slots__ = ("_connection", "clusters")
+    __slots__ = ("_connection", "_shares", "clusters")
 
     def __init__(
         self, connection: NacosConnection, encoding: GrpcPushEncoder, clusters: str, *, max_subscriptions: int
@@ -142,13 +142,17 @@ class GrpcSubscriber(Subscriber):
         self.clusters = clusters
         self.blocked = connection.stream.is_writing
         self._connection = connection
+        self._shares = connection.shares
 
     def send_frame(self, data: bytes) -> None:
         self._connection.stream.send_payload(data)
 
     def find_encoding(self, key: ServiceKey, /) -> GrpcPushEncoder:
         pod = self._connection.peer.pod
-        return self.encoding if pod is None else self.encoding.adapt_to_pod(key, pod.uid)
+        # This runs for every push, and most services have no plan.
+        if pod is None or self._shares.find_plan(key) is None:
+            return self.encoding
+        return self.encoding.adapt_to_pod(key, pod.uid)
 
     def encode_large_list(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
         key = ServiceKey(snapshot.namespace, snapshot.group, snapshot.service)
@@ -177,7 +181,7 @@ class GrpcSubscriber(Subscriber):
     def describe_share(self, key: ServiceKey, /) -> CallerShare | None:
         pod, query = self._connection.peer.pod, self.encoding.query
         reason = REASONS_BY_SUPPORT.get(self.describe_split_support(key))
-        return self._connection.shares.describe_caller(
+        return self._shares.describe_caller(
             key,
             pod.uid if pod else "",
             self.describe_client(),
