@@ -66,9 +66,9 @@ def test_the_benchmark_table_shows_the_rounded_results(readme):
         [
             200,
             1000,
-            read_rounded("MB sent, one pod at a time", column=1),
+            read_rounded("MB sent, one pod at a time"),
             read_rounded("MB sent, one pod at a time", column=-2),
-            read_rounded("ms until the last caller drops a stopped pod, one at a time", column=1),
+            read_rounded("ms until the last caller drops a stopped pod, one at a time"),
         ],
         [100_000, round(read_peer_result("resident memory: 100,000 instances")), surcharge],
         [
@@ -87,7 +87,7 @@ def test_the_number_of_pods_is_the_one_in_the_sizing_guide(readme):
 
 @in_both_languages
 def test_the_share_of_data_follows_from_the_comparison_with_r_nacos(readme):
-    ours, theirs = (read_rounded("MB sent, one pod at a time", column) for column in (1, -2))
+    ours, theirs = (read_rounded("MB sent, one pod at a time", column) for column in (0, -2))
     assert f" {round(100 * ours / theirs)}%" in readme
 
 
