@@ -550,3 +550,13 @@ async def test_an_override_is_applied_once_in_a_service_that_also_has_dubbo_prov
     await shop.override(1, weight=0.1)
     light, heavy, _ = list_values(shop.hosts(is_for_spring=False), lambda host: host["weight"])
     assert light / heavy == pytest.approx(0.1)
+
+
+async def test_spring_callers_are_reported_if_a_service_has_both_dubbo_and_spring_instances(shop):
+    await shop.add_providers("  ", metadata={"preserved.register.source": "SPRING_CLOUD"})
+    await shop.place_callers("a")
+    await shop.override(1, weight=0.5)
+    await (await shop.connect()).subscribe()
+    assert (shop.copies(), await shop.describe()) == ([1, 2], [])
+    await shop.add_providers(" ", 3, metadata=DUBBO)
+    assert (shop.copies(), await shop.describe()) == ([1, 1, 1], [("shop/deployment/web", None, "mixed")])

@@ -129,7 +129,7 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
     if more["settings"] or more["overrides"]:
         with contextlib.suppress(RefusedError):
             callers = await api.fetch_json(f"{path}/split-callers", SplitCallers)
-            if callers.shares:
+            if callers.shares or callers.missing_replicas:
                 more["nacos_callers"] = callers.shares
                 more["has_more_callers"] = callers.has_more_shares or bool(callers.missing_replicas)
     if (private := await fetch_private_instances(api, name)).instances:
@@ -178,7 +178,9 @@ def _format_nacos_callers(found: dict[str, Any]) -> str:
         details = " ".join(filter(None, [share, SHARE_REASONS.get(each.reason, each.reason)]))
         lines.append(f"{' '.join(filter(None, [each.name, each.ip]))}: {details}")
     if found["has_more_callers"]:
-        lines.append("Some callers are not shown, because there are too many or a replica is unreachable.")
+        lines.append(
+            "This list may be incomplete, because there are too many callers or a replica is unreachable."
+        )
     return "\n".join(map(make_visible, lines))
 
 

@@ -29,6 +29,7 @@ class ShareReason(StrEnum):
     SPLIT = "split"
     HASHING = "hashing"
     ONE_ZONE = "one_zone"
+    MIXED = "mixed"
     UNKNOWN_PODS = "unknown_pods"
     FEW_INSTANCES = "few_instances"
     OVERLOAD = "overload"
@@ -65,6 +66,9 @@ SHARE_REASONS: Final[dict[str, str]] = {
     ShareReason.HASHING: gettext_noop("Zones are ignored with the consistent-hash strategy."),
     ShareReason.ONE_ZONE: gettext_noop(
         "Zone preference does not apply, because all its ready pods are in one zone."
+    ),
+    ShareReason.MIXED: gettext_noop(
+        "This service has both Dubbo and Spring instances, so only Dubbo calls follow these settings."
     ),
     ShareReason.UNKNOWN_PODS: gettext_noop(
         "Some instances have no known zone or ready time. Check the annotations of their pods and the zone "

@@ -136,6 +136,16 @@ async def test_callers_of_all_replicas_are_listed_or_reported_as_missing(tmp_pat
         assert await summarize() == (2, 2, [2])
 
 
+async def test_describe_reports_an_unreachable_replica_even_if_no_callers_are_listed(rollbook, monkeypatch):
+    async def collect_nothing(*_):
+        return {1: None}
+
+    await rollbook("settings", "set", "orders", "--prefer-zone", "1")
+    assert "Nacos callers" not in (await rollbook("describe", "orders")).stdout
+    monkeypatch.setattr(diagnostics, "collect_reports", collect_nothing)
+    assert "Nacos callers:\n  This list may be incomplete" in (await rollbook("describe", "orders")).stdout
+
+
 async def test_offline_warns_about_the_last_instance_and_continues(rollbook):
     assert (await rollbook("offline", "orders", "10.0.0.2")).stderr == ""
     result = await rollbook("offline", "orders", "10.0.0.1")

@@ -9,7 +9,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.model.identifiers import NO_PORT
 from rollbook.model.traffic_split import divide_traffic
 from rollbook_common.api.caller_shares import ShareReason
-from rollbook_common.nacos.split_weights import is_dubbo_provider, read_dubbo_weight, read_spring_weight
+from rollbook_common.nacos.split_weights import (
+    is_dubbo_provider,
+    is_spring_instance,
+    read_dubbo_weight,
+    read_spring_weight,
+)
 from rollbook_registry.api.nacos.shares.repeated_entries import compute_max_entries
 from rollbook_registry.api.nacos.shares.slow_start import compute_slow_start, find_ready_time
 from rollbook_registry.api.nacos.shares.zone_factors import ZonePreference, ZoneSupply, choose_zone_factors
@@ -66,6 +71,7 @@ class SharePlan:
         self.balancing = catalog.durable_records.subscriber_settings(service.key).balancing
         self._dubbo_providers = {each.key for each in shown if is_dubbo_provider(each.metadata)}
         self.is_dubbo = bool(self._dubbo_providers)
+        self._is_mixed = self.is_dubbo and any(is_spring_instance(each.metadata) for each in shown)
         self._placements = catalog.groups.nacos_pods.placements
         self._pods: dict[str, Placement | None] = {}
         self._preferences: dict[tuple[str, bool], ZonePreference] = {}
@@ -127,6 +133,8 @@ class SharePlan:
 
     def find_gap(self, *, is_spring: bool) -> ShareReason | None:
         """Return the reason why a setting does not apply to some instances or to this kind of caller."""
+        if self._is_mixed:
+            return ShareReason.MIXED
         if self._has_unknown_pods:
             return ShareReason.UNKNOWN_PODS
         if self.balancing.slow_start and not (is_spring or self.is_dubbo):
