@@ -16,11 +16,13 @@ import pytest_asyncio
 
 from fleet import Fleet
 from fleet.chance import Faults
+from fleet.fleet import until
 from fleet.load import Load
 from fleet.official import OfficialClient, build_available_clients
 from fleet.sidecar import Sidecar
 from rollbook import Client
 from rollbook.model import Entry
+from rollbook_registry.api.nacos.grpc.stream_table import PYTHON_REGISTRATION_WAIT
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -101,6 +103,31 @@ async def test_clients_of_an_unreachable_replica_fail_over_within_8_seconds(load
     load.fleet.network.heal()
     # Allow for two rounds of digest comparison (--digest-interval).
     assert await load.fleet.wait_converged() < 10
+    await load.wait_all_healthy()
+    assert load.unexplained_anomalies() == []
+
+
+@pytest.mark.parametrize("seconds", [7.5, 11.0], ids=["before-the-redirect", "after-the-redirect"])
+async def test_python_client_keeps_its_instances_if_its_replica_is_briefly_unreachable(load, seconds):
+    """The Python SDK fails over within seconds, but restores its registrations only every 30 seconds."""
+    fleet = load.fleet
+
+    async def find_registrations():
+        _, found = await fleet[0].ask("GET", "/services/orders-0/instances/10.4.0.1:8000:DEFAULT/explain")
+        return [entry["replica"] for entry in found["explanation"]["entries"]]
+
+    async def has_one_registration():
+        return len(await find_registrations()) == 1
+
+    await until(has_one_registration)
+    (ordinal,) = await find_registrations()
+    silent = fleet[ordinal]
+    fleet.network.cut(silent.name, *(name for name in fleet.network.hosts if name != silent.name))
+    await asyncio.sleep(seconds)
+    fleet.network.heal()
+    # If the client stayed on its replica, it does not register again, so there is no event to wait for.
+    await asyncio.sleep(PYTHON_REGISTRATION_WAIT)
+    await fleet.wait_converged()
     await load.wait_all_healthy()
     assert load.unexplained_anomalies() == []
 

@@ -75,8 +75,8 @@ class DiscoverySettings(SettingsGroup):
     nacos_reconnection: float = setting(
         ExpiryTimings.reconnection_grace,
         "Extra time before the instances of Nacos gRPC clients expire after the registry has restarted, "
-        "stalled, or closed their connections. Some clients reconnect immediately but take longer to "
-        "register their instances again.",
+        "stalled, lost its quorum, or closed their connections. Some clients reconnect long before they "
+        "register again.",
         unit="s",
         minimum=0.0,
         maximum=3600.0,

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 from rollbook_registry.naming.model.events import Event, EventReason, LeaseChanged
@@ -20,6 +21,13 @@ if TYPE_CHECKING:
 
 
 class OrphanCommands:
+    """Catalog commands that handle a replica being lost or rejoining.
+
+    Attributes:
+        cut_off_at: The most recent time at which a partition kept this replica from reaching a quorum. It
+            stops advancing when the replica redirects its clients.
+    """
+
     def __init__(
         self, events: list[Event], entries: EntryTable, leases: LeaseTable, superseded: SupersededEntries
     ) -> None:
@@ -27,6 +35,7 @@ class OrphanCommands:
         self._entries = entries
         self._leases = leases
         self._superseded = superseded
+        self.cut_off_at = -math.inf
 
     def mark_replica_lost(self, origin: int, now: float) -> None:
         """Freeze a lost replica's leases in their last known state until their clients attach again."""

@@ -166,7 +166,8 @@ class LeaseTable:
 
     def resume_lease_expiry(self, lease: Lease, now: float) -> None:
         self.set_orphaned(lease, orphan=False)
-        lease.last_heartbeat = now
+        # A reconnection grace period sets `last_heartbeat` to a future time. Do not shorten that period.
+        lease.last_heartbeat = max(lease.last_heartbeat, now)
         self.schedule_expiry(lease)
 
     def end_lease(self, lease: Lease, reason: EventReason, now: float) -> None:

@@ -135,11 +135,16 @@ class OrphanedLeases:
         self._majority_since = None
         if self._minority_since is None:
             self._minority_since = now
-        if not self._isolated and now - self._minority_since >= self._config.isolation_timeout:
+        if self._isolated:
+            return
+        is_cut_off = self._membership.count_unheard_replicas(now) > 0
+        if is_cut_off:
+            self._catalog.orphans.cut_off_at = now
+        if now - self._minority_since >= self._config.isolation_timeout:
             self._isolated = True
             if self._anti_entropy.rank.serves:
                 self._outbox.record_cluster_event(ClusterEvent.ISOLATED, self._membership.ordinal)
-                if self._membership.count_unheard_replicas(now):
+                if is_cut_off:
                     self._catalog.orphans.suspend_session_expiry(now)
 
     def _silence_pod_reports(self, now: float) -> None:

@@ -380,6 +380,20 @@ def test_only_the_operator_leases_of_a_lost_replica_are_taken_over(state):
     assert [write.id for write in take_writes(state)] == ["op"]
 
 
+def test_end_of_isolation_keeps_the_grace_period_of_a_redirected_nacos_client(state):
+    state.attach("a", kind=LeaseKind.CONNECTION)
+    state.register("a", an_entry())
+    state.wait(8.0)
+    state.do(lambda c, now: c.orphans.suspend_session_expiry(now))
+    state.detach("a", sent_away=True)
+    state.wait(4.0)
+    state.do(lambda c, now: c.orphans.resume_session_expiry(now))
+    state.wait(33.0 - TICK)
+    assert state.only().healthy
+    state.wait(2 * TICK)
+    assert not state.only().healthy
+
+
 def test_isolated_replica_suspends_the_expiry_of_sessions_but_not_of_http_clients(state):
     state.enter("a", an_entry(81))
     state.register_http(an_entry())

@@ -517,6 +517,25 @@ def test_sessions_are_not_redirected_if_all_peers_have_died(cluster, dead):
     assert cluster.replicas[2].distro.membership.may_have_unheard_replicas(cluster.now) is not dead
 
 
+def test_a_replica_is_considered_cut_off_until_it_redirects_its_clients(cluster):
+    cluster.deliver()
+    start = cluster.now
+    cluster.isolate(2)
+    cluster.run(4.0)
+    assert [r.catalog.orphans.cut_off_at > start for r in cluster.replicas.values()] == [False, False, True]
+    cluster.run(60.0)
+    assert cluster.replicas[2].catalog.orphans.cut_off_at < start + 10.0
+
+
+def test_a_replica_whose_peers_have_died_is_not_considered_cut_off(cluster):
+    cluster.deliver()
+    start = cluster.now
+    cluster.kill(0, seen=True)
+    cluster.kill(1, seen=True)
+    cluster.run(4.0)
+    assert cluster.replicas[2].catalog.orphans.cut_off_at < start
+
+
 def test_a_minority_hides_a_small_share_of_orphans(cluster):
     cluster.replicas[0].register("a", an_entry(1))
     cluster.replicas[2].register("b", *(an_entry(port) for port in range(100, 110)))

@@ -44,6 +44,13 @@ SETUP_TIMEOUT: Final = 5.0
 OVERLOAD_AFTERMATH: Final = 30.0
 """Seconds after an overload of any replica in which clients may still give up on their connections."""
 
+PARTITION_AFTERMATH: Final = 10.0
+"""Seconds after a short partition during which a closed connection is treated as closed by the server.
+
+A client may move to another replica during the partition, and this replica sees the connection close only
+after the network recovers. The client may not have registered its instances again yet.
+"""
+
 REGISTRATION_WAIT: Final = 10.0
 """Seconds to keep the instances of a client that has closed its connection during or after an overload.
 
@@ -230,7 +237,9 @@ class StreamTable:
         self, stream: NacosStream, connection: NacosConnection, reason: str
     ) -> None:
         by_server = self.is_stopping or stream.reset_requested or self.silence.has_recently_stalled()
-        by_server = by_server or stream.transport.has_lost_relay
+        registry = self._context.registry
+        was_cut_off = registry.now() - registry.catalog.orphans.cut_off_at < PARTITION_AFTERMATH
+        by_server = by_server or was_cut_off or stream.transport.has_lost_relay
         if reason or by_server or self.silence.is_detection_unanswered(stream, connection):
             connection.handle_connection_loss(closed_by_server=by_server)
         elif not stream.transport.was_dropped and (wait := self._find_registration_wait(connection)):

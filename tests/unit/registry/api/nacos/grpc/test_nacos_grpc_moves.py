@@ -191,6 +191,25 @@ async def test_a_python_client_that_closes_right_after_reconnecting_keeps_its_in
     await until(lambda: not count_instances(registry))
 
 
+@pytest.mark.parametrize("agent", [JAVA, GO, PYTHON])
+@pytest.mark.parametrize(("aftermath", "is_kept"), [(NEVER, True), (0, False)])
+async def test_a_client_that_disconnected_during_a_short_partition_has_time_to_register_again(
+    registry, server, monkeypatch, agent, aftermath, is_kept
+):
+    monkeypatch.setattr(stream_table, "PARTITION_AFTERMATH", aftermath)
+    async with connected(registry.server.grpc_port, clientVersion=agent) as client:
+        await client.register(1)
+        (connection,) = server
+        lease = registry.catalog.get_lease(connection.lease_id)
+        last_heartbeat = lease.last_heartbeat
+        registry.catalog.orphans.cut_off_at = registry.core.now()
+        await client.call.done_writing()
+        await until(lambda: not len(server))
+    assert count_instances(registry) == is_kept
+    grace = registry.server.settings.nacos_reconnection
+    assert (lease.last_heartbeat >= last_heartbeat + grace - 0.001) == is_kept
+
+
 async def test_the_instance_of_a_java_client_that_has_registered_again_is_never_removed(
     registry, server, monkeypatch
 ):
