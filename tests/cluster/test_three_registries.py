@@ -13,7 +13,16 @@ from clusters.tools import CommandError
 from scenes import etcd
 from scenes.config_center import InstalledRegistry
 from scenes.lookups import Lookups
-from scenes.release import CHART, RELEASE_NAMESPACE, delete_leftovers, read_login, run_cli, uninstall, upgrade
+from scenes.release import (
+    CHART,
+    RELEASE_NAMESPACE,
+    delete_leftovers,
+    read_login,
+    roll_back,
+    run_cli,
+    uninstall,
+    upgrade,
+)
 from scenes.stage import wait_until
 from sdks import Sdk, entry
 
@@ -28,6 +37,9 @@ def single_registry(rollbook, cluster, kubectl, helm):
     """A release with one registry, on a cluster that can run etcd."""
     etcd.load_etcd_image(cluster)
     yield
+    # Helm uninstalls only the objects of the latest revision, even if that upgrade was rejected.
+    history = json.loads(helm("history", "rollbook", "--output=json", namespace=RELEASE_NAMESPACE))
+    roll_back(helm, max(each["revision"] for each in history if each["status"] == "deployed"))
     uninstall(helm)
     delete_leftovers(kubectl)
     upgrade(helm)  # Later tests expect the default installation.
@@ -226,7 +238,7 @@ def test_an_etcd_member_with_a_lost_volume_is_replaced_by_two_commands(three_reg
     [
         ("registry.replicas=1", r"has 3 replicas.*--set registry\.scaleDown=true"),
         ("etcd.replicas=1", r"etcd\.replicas is 1, but the installed etcd has 3 members"),
-        ("etcd.enabled=false,store.required=false,registry.nacos.auth=false", r"Export them first"),
+        ("etcd.enabled=false,store.required=false,registry.nacos.auth=false", r"back to SQLite first"),
     ],
 )
 def test_upgrades_that_would_lose_data_are_rejected(three_registries, helm, values, message):
