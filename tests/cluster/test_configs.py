@@ -206,7 +206,7 @@ def test_a_configuration_can_be_changed_released_gradually_rolled_back_and_delet
     registry.call("PUT", path, second)
     assert md5(registry.call("GET", path)) == md5(second)
     assert md5(registry.call("GET", f"{path}/history/1")) == md5(first)
-    assert f"+{second.splitlines()[0]}" in registry.call("GET", f"{path}/diff")
+    assert f"+{second.splitlines()[0]}" in registry.call("GET", f"{path}/diff?reveal=true")
 
     registry.call("PUT", f"{path}/gray/tag_blue", gray)
     assert [md5(registry.call("GET", path + tag)) for tag in ("", "?tag=blue")] == [md5(second), md5(gray)]

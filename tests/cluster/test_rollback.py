@@ -21,6 +21,10 @@ ETCD = (
     *("--set", "etcd.enabled=true,etcd.replicas=1"),
     *("--set-json", 'etcd.settings={"unsafe-no-fsync":true}'),
 )
+WITHOUT_STORE = (
+    *("--set", "store.required=false,configs.enabled=false"),
+    *("--set", "webhook.enabled=false,registry.drainSeconds=0"),
+)
 THREE = ("--set", "registry.replicas=3")
 REGISTRY = "statefulset/rollbook-registry"
 
@@ -124,7 +128,7 @@ def test_a_registry_without_a_volume_does_not_start_empty_after_a_rollback(clust
 @pytest.mark.parametrize("program", ["helm3", "helm"])
 def test_helm_scales_down_to_one_registry_and_up_again(cluster, images, kubectl, program):
     helm, release = Helm(cluster, program), kubectl.within(RELEASE_NAMESPACE)
-    values = ("--set", "store.required=false,webhook.enabled=false,registry.drainSeconds=0", OPEN)
+    values = (*WITHOUT_STORE, OPEN)
 
     def first_pod():
         return release.json("get", "pod/rollbook-registry-0")["metadata"]["uid"]
@@ -143,7 +147,7 @@ def test_helm_scales_down_to_one_registry_and_up_again(cluster, images, kubectl,
 
 def test_force_conflicts_recovers_from_kubectl_scale(images, kubectl, helm):
     release = kubectl.within(RELEASE_NAMESPACE)
-    values = ("--set", "store.required=false,webhook.enabled=false,registry.drainSeconds=0", OPEN)
+    values = (*WITHOUT_STORE, OPEN)
     with installed(helm, *values, *THREE):
         release("scale", REGISTRY, "--replicas=1")
         upgrade(helm, *values)
