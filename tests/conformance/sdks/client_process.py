@@ -166,7 +166,8 @@ class Sdk:
         await self.kill()
 
     async def _read(self) -> None:
-        while line := await self._process.stdout.readline():
+        # A client that is killed can leave its last line unfinished.
+        while (line := await self._process.stdout.readline()).endswith(b"\n"):
             message = json.loads(line)
             if "id" in message:
                 waiting = self._waiting.pop(message["id"], None)

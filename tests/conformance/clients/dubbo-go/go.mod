@@ -1,6 +1,6 @@
 module rollbook/conformance/dubbo-go
 
-go 1.24.0
+go 1.27.0
 
 require dubbo.apache.org/dubbo-go/v3 v3.3.1
 

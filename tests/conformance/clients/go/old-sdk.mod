@@ -1,6 +1,6 @@
 module rollbook/conformance
 
-go 1.21
+go 1.27.0
 
 require github.com/nacos-group/nacos-sdk-go/v2 v2.2.7
 

@@ -1,6 +1,6 @@
 module rollbook/conformance/kitex
 
-go 1.24
+go 1.27.0
 
 require (
 	github.com/cloudwego/kitex v0.16.3
