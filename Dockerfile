@@ -11,7 +11,7 @@ ARG BASE
 
 # The Python and Debian versions are set only here. The base image has its own stage because Dependabot does not
 # update ARG defaults. To build on another image, pass `--build-arg BASE=IMAGE`.
-FROM python:3.13-slim-trixie AS default-base
+FROM python:3.15-slim-trixie AS default-base
 
 # This stage provides the build tools. Neither they nor pip's cache end up in the final images.
 FROM ${BASE:-default-base} AS tools
@@ -20,10 +20,10 @@ WORKDIR /build
 # Install the build backend named in pyproject.toml, pinned by hash like the other dependencies.
 RUN printf '%s\n' \
       'hatchling==1.33.0 --hash=sha256:415290b84f464d2884303fca8974d38e7b85579069fab02a15db0828fbb1446d' \
-      'packaging==26.3 --hash=sha256:d7193f7c8e4e93f444fde0262bf90af30e16fa0ad0ad44cb553c87339b23cd1c' \
+      'packaging==26.4 --hash=sha256:81383611a09c1bc0b08b76e0fd5829d7c6824c65b27a6aee339da133f4233ea2' \
       'pathspec==1.1.1 --hash=sha256:a00ce642f577bf7f473932318056212bc4f8bfdf53128c78bbd5af0b9b20b189' \
       'pluggy==1.7.0 --hash=sha256:7dd7b0d8832ba3cb632c306926ded123429211b83641b35dc5c41ad2d34f9bec' \
-      'tomlkit==0.15.2 --hash=sha256:05562412163a3037b94497385fb7f9204c637bc605af7a48199e41cf2272f437' \
+      'tomlkit==0.15.3 --hash=sha256:a83ce6de3b648e68dd9b50aabadad749ba823eb58b1d026f3c0a283c4767a9c1' \
       'trove-classifiers==2026.9.21.13 --hash=sha256:8b1ff4f9c191b1040b71c37f1e445ab99732911e3cd91de52838453a854d7a17' \
       > backend.txt \
  && pip install --no-compile --require-hashes --only-binary :all: -r backend.txt \

@@ -12,8 +12,6 @@ SDK_WORKERS ?= 4
 workers = $(or $(TEST_WORKERS),$(shell $(PYTHON) -c 'import os; print(min(16, $(1) * (os.cpu_count() or 1)))'))
 QUICK_WORKERS = $(call workers,1)
 SLOW_WORKERS = $(call workers,2)
-# The versions that `make test-pythons` tests, which default to the oldest and the newest supported versions.
-PYTHONS ?= 3.11 3.15
 # How long `make test-faults` injects faults.
 FAULT_SECONDS ?= 240
 VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' sdk/rollbook/__init__.py)
@@ -31,8 +29,10 @@ DIST ?= dist
 ACTIONLINT := github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
 # Compiling bytecode would take most of the installation time, largely for modules that are never imported.
 PIP_INSTALL := $(BIN)/python -m pip install -q --no-compile
-PIP_COMPILE := $(CURDIR)/$(BIN)/uv pip compile -q --universal --python-version 3.11 --generate-hashes --no-header \
+PIP_COMPILE := $(CURDIR)/$(BIN)/uv pip compile -q --universal --python-version 3.15 --generate-hashes --no-header \
   --no-emit-index-url --no-emit-find-links $(if $(UPGRADE),--upgrade)
+# The images must contain the versions that the tests use, even if a development tool holds one of them back.
+AS_TESTED := --constraint requirements/dev.txt
 REQUIRE_REGISTRY = $(if $(REGISTRY),,$(error REGISTRY is required, for example: make $@ REGISTRY=registry.example.com))
 # The demo, the benchmarks and the test helpers are not installed, so they are imported from the checkout.
 export PYTHONPATH := $(CURDIR)/tests/cluster:$(CURDIR)/tests/conformance:$(CURDIR)
@@ -41,7 +41,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-pythons test-macos test-slow test-console test-cluster test-upgrade test-sdks
+.PHONY: help demo test test-macos test-slow test-console test-cluster test-upgrade test-sdks
 .PHONY: test-guarantees test-thorough test-simulation test-integration test-privileged test-cluster-all
 .PHONY: test-console-all test-containers-all test-interop test-containers test-all test-faults sdks cluster cluster-down
 .PHONY: lint format hooks bench docs reference translations image images chart wheel release publish requirements clean
@@ -54,12 +54,6 @@ demo: $(VENV)/.demo ## Run a registry, two instances and a caller locally (DEMO_
 
 test: $(VENV)/.dev ## Run the quick unit tests and a local end-to-end test; requires only Python
 	@$(PYTEST) tests/main_job tests/unit -n $(QUICK_WORKERS) --dist worksteal -m "not slow and not thorough"
-
-test-pythons: $(PYTHONS:%=build/python-%/bin/python) ## Run `make test` on the oldest and newest Python (PYTHONS="3.12 3.13"); requires micromamba
-	@set -e; for version in $(PYTHONS); do \
-	  echo "Testing with Python $$version"; \
-	  $(MAKE) --no-print-directory test PYTHON=build/python-$$version/bin/python VENV=build/venv-$$version; \
-	done
 
 test-macos: ## Run `make test` on Linux under a simulation of the restrictions of macOS
 	@SIMULATE_MACOS=1 ROLLBOOK_ALLOW_SKIPS=true $(MAKE) --no-print-directory test \
@@ -198,13 +192,13 @@ image: $(VENV)/.dev ## Build the images and load them into the test cluster
 
 requirements: | $(VENV)/bin/python ## Regenerate the pinned requirements from pyproject.toml (UPGRADE=1 also updates them)
 	@$(PIP_INSTALL) uv
-	@set -e; for part in registry sidecar operator demo; do \
-	  $(PIP_COMPILE) --extra $$part pyproject.toml -o requirements/$$part.txt; \
-	done
-	@$(PIP_COMPILE) --extra registry --extra sql pyproject.toml -o requirements/standalone.txt
 	@$(PIP_COMPILE) --extra demo --extra operator --extra bridge --group dev pyproject.toml -o requirements/dev.txt
+	@set -e; for part in registry sidecar operator demo; do \
+	  $(PIP_COMPILE) $(AS_TESTED) --extra $$part pyproject.toml -o requirements/$$part.txt; \
+	done
+	@$(PIP_COMPILE) $(AS_TESTED) --extra registry --extra sql pyproject.toml -o requirements/standalone.txt
 	@set -e; for part in docs lint; do \
-	  $(PIP_COMPILE) --group $$part --constraint requirements/dev.txt pyproject.toml -o requirements/$$part.txt; \
+	  $(PIP_COMPILE) $(AS_TESTED) --group $$part pyproject.toml -o requirements/$$part.txt; \
 	done
 	@cd tests/conformance/clients/python && $(PIP_COMPILE) requirements.in -o requirements.txt
 
@@ -215,12 +209,8 @@ build/coredns/bin/coredns:
 	MAMBA_REGISTER_ENVS=false micromamba create --quiet --yes --override-channels --channel conda-forge \
 	  --prefix "$(CURDIR)/build/coredns" coredns=1.8.4
 
-build/python-%/bin/python:
-	MAMBA_REGISTER_ENVS=false micromamba create --quiet --yes --override-channels --channel conda-forge \
-	  --prefix "$(CURDIR)/build/python-$*" python=$*
-
 $(VENV)/bin/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Rollbook needs Python 3.11 or newer; this is " + sys.version.split()[0] + ". Set PYTHON=/path/to/python3.11.")'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "Rollbook needs Python 3.15 or newer; this is " + sys.version.split()[0] + ". Set PYTHON=/path/to/python3.15.")'
 	@$(PYTHON) -m venv $(VENV)
 
 $(VENV)/.demo: requirements/demo.txt pyproject.toml | $(VENV)/bin/python

@@ -24,11 +24,7 @@ jobs:
         target:
           - lint
           - docs
-          - test-pythons PYTHONS=3.11
-          - test-pythons PYTHONS=3.12
-          - test-pythons PYTHONS=3.13
-          - test-pythons PYTHONS=3.14
-          - test-pythons PYTHONS=3.15
+          - test
           - test-slow
           - test-console
           - test-sdks

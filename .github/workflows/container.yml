@@ -21,12 +21,12 @@ jobs:
   make:
     runs-on: ubuntu-24.04
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       # Without an init process, killed orphans remain as zombies. Some tests need the IPv6 loopback address.
       options: --init --sysctl net.ipv6.conf.all.disable_ipv6=0 ${{ inputs.privileged && '--privileged' || '' }}
     timeout-minutes: 90
     env:
-      LANG: C.UTF-8 # Java 17 takes its default encoding from the locale.
+      LANG: C.UTF-8 # Java takes the encoding of its standard streams from the locale.
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -36,14 +36,14 @@ jobs:
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - uses: actions/setup-node@820762786026740c76f36085b0efc47a31fe5020 # v7.0.0
         with:
-          node-version: "20.20.2"
+          node-version: "26"
           package-manager-cache: false
       - if: >-
-          startsWith(inputs.target, 'test-pythons') || inputs.target == 'test-interop' ||
+          inputs.target == 'test-sdks' || inputs.target == 'test-thorough' || inputs.target == 'test-interop' ||
           startsWith(inputs.target, 'test-containers') || contains(inputs.target, 'test-privileged')
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
@@ -55,7 +55,9 @@ jobs:
           version: v4.2.0
       - name: Install Java and Maven
         if: inputs.target == 'test-sdks' || inputs.target == 'test-thorough' || contains(inputs.target, 'test-privileged')
-        run: apt-get update && apt-get install --yes --no-install-recommends openjdk-17-jdk-headless maven
+        run: |
+          micromamba create --quiet --yes --override-channels --channel conda-forge --prefix /opt/java openjdk=25 maven
+          echo /opt/java/bin >>"$GITHUB_PATH"
       - name: Install systemd-analyze
         if: inputs.target == 'test-slow'
         run: apt-get update && apt-get install --yes --no-install-recommends systemd

@@ -21,7 +21,7 @@ def main() -> None:
             answer = connection.getresponse()
             came = time.time()
             body = json.load(answer)
-        except (OSError, http.client.HTTPException, ValueError):
+        except OSError, http.client.HTTPException, ValueError:
             connection.close()
             time.sleep(0.05)  # the sidecar is not ready yet
             continue

@@ -66,7 +66,7 @@ def load_average() -> list[float]:
     """Return the 1-, 5-, and 15-minute load averages, or an empty list if they are unavailable."""
     try:
         return [round(n, 2) for n in os.getloadavg()]
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return []
 
 

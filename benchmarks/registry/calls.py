@@ -39,9 +39,6 @@ if TYPE_CHECKING:
 REPETITIONS: Final = 32
 """Only the cheapest repetition is reported, because others can include a cache miss or a periodic task."""
 
-COMPREHENSIONS: Final = {"<listcomp>", "<setcomp>", "<dictcomp>"}
-"""These are not counted, because Python 3.12 and later inline comprehensions."""
-
 
 class CallCounter:
     """A profile function that counts the registry's calls by function."""
@@ -50,7 +47,7 @@ class CallCounter:
         self.calls: collections.Counter[str] = collections.Counter()
 
     def __call__(self, frame: FrameType, event: str, _: object) -> None:
-        if event != "call" or frame.f_code.co_name in COMPREHENSIONS or _get_module_name(frame) == __name__:
+        if event != "call" or _get_module_name(frame) == __name__:
             return
         entry = frame if _is_rollbook(frame) else frame.f_back
         if not _is_rollbook(entry):

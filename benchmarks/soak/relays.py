@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 from urllib.parse import urlencode
 
 import h11
@@ -23,10 +23,8 @@ if TYPE_CHECKING:
 
 _SETUP: Final = encode_request("ConnectionSetupRequest", clientVersion="Nacos-Java-Client:v2.5.1")
 
-T = TypeVar("T")
 
-
-async def connect_with_retries(connect: Callable[[], Awaitable[T]]) -> T:
+async def connect_with_retries[T](connect: Callable[[], Awaitable[T]]) -> T:
     """Retry as real clients do, because an overloaded registry resets new connections."""
     while True:
         with contextlib.suppress(ConnectionResetError):

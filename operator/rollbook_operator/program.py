@@ -60,7 +60,7 @@ def run_program(name: str, settings: ProgramSettings, run: Callable[[KubeApi], A
     except KubeError as error:
         log.error("api_refused", detail=str(error))  # noqa: TRY400  # expected error, no traceback
         sys.exit(EXIT_FAILED)
-    except (RuntimeError, OSError):
+    except RuntimeError, OSError:
         log.exception("failed")
         sys.exit(EXIT_FAILED)
 

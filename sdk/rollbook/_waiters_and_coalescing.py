@@ -7,7 +7,7 @@ changed, and a slow caller later receives the combined changes in a single updat
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook.errors import copy_problem
 
@@ -18,10 +18,6 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey
     from rollbook.service_view import InstanceChanges
-
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 class Update(NamedTuple):
@@ -147,7 +143,7 @@ class SubscriptionState(ChangeNotifier):
             await self.wait_for_next_change()
 
 
-class PendingRequests(Generic[K, V]):
+class PendingRequests[K, V]:
     """Futures for pending requests. Callers can share a future and still be canceled independently."""
 
     def __init__(self) -> None:

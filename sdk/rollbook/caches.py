@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import functools
 import sys
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 ENTRY_BYTES: Final = 256
 """The memory that the arguments of an ordinary call use, including about 50 bytes of overhead per string."""
 
 
-def bounded_cache(maxsize: int, *, entry_bytes: int = ENTRY_BYTES) -> Callable[[T], T]:
+def bounded_cache[T](maxsize: int, *, entry_bytes: int = ENTRY_BYTES) -> Callable[[T], T]:
     """Return a decorator like `functools.lru_cache` that also limits the memory of the cached arguments.
 
     Each entry has an allowance of ``entry_bytes``. The cache is cleared when the entries that were added have

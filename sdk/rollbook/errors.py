@@ -142,7 +142,7 @@ class Problem(Exception):  # noqa: N818  # named after the term in RFC 9457
 
     def replace(self, **changes: Any) -> Problem:
         """Return a copy with some arguments replaced, so that a reworded error keeps its other fields."""
-        phrases = {"detail": self.detail_phrase, "accepted": self.accepted_phrase}
+        phrases: dict[str, Any] = {"detail": self.detail_phrase, "accepted": self.accepted_phrase}
         return Problem(**{name: getattr(self, name) for name in _ARGUMENTS} | phrases | changes)
 
     def details(self) -> ProblemDetails:
@@ -312,7 +312,7 @@ def _format_choices(names: list[str]) -> str:
 
 def _accepted_values(type_: Any, path: str) -> list[str]:
     """Return the field names or string literals that are valid at a path, or an empty list if unknown."""
-    options = (type_,)
+    options: tuple[Any, ...] = (type_,)
     for name in filter(None, path.replace("[...]", "").split(".")):
         struct = next((t for t in options if hasattr(t, "__struct_fields__")), None)
         # Include the type arguments, so that the path can descend into the elements of a list.

@@ -116,8 +116,8 @@ def test_only_pods_that_need_files_or_the_relay_wait_for_the_webhook(release, st
         "part of Rollbook": make_pod(CONFIGS, labels={"app.kubernetes.io/part-of": "rollbook"}),
     }
     with webhook_down(release):
-        for annotations in (CONFIGS, CONFIGS | REGISTER):
-            assert STRICT_ENTRY in rejection(kubectl, namespace, make_pod(annotations))
+        for wanted in (CONFIGS, CONFIGS | REGISTER):
+            assert STRICT_ENTRY in rejection(kubectl, namespace, make_pod(wanted))
         nacos_client = make_pod({"rollbook.io/nacos-client": "spring"})
         assert "nacos-clients-require-webhook.rollbook.io" in rejection(kubectl, namespace, nacos_client)
         errors = {case: rejection(kubectl, namespace, pod) for case, pod in admitted.items()}

@@ -161,7 +161,7 @@ async def session_survives(speaker):
             if isinstance(frame, protocol.Pong) and frame.n == FINAL_PING:
                 return True
             assert isinstance(frame, protocol.RegistryFrame)
-    except (ConnectionError, AssertionError):
+    except ConnectionError, AssertionError:
         assert speaker.ws.closed or speaker.ws._response.connection is None, "received an invalid frame"
         return False
 

@@ -67,11 +67,11 @@ def test_test_all_runs_every_directory_that_contains_tests():
     assert directories <= {*re.findall(r" tests/(\w+)(?=\s)", recipes)}
 
 
-def test_ci_covers_every_supported_python_version():
-    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
-    supported = re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers))
-    assert re.findall(r"PYTHONS=(\S+)", "\n".join(TARGETS)) == supported
-    assert f"\nPYTHONS ?= {supported[0]} {supported[-1]}\n" in MAKEFILE
+def test_the_workflows_and_the_images_use_the_required_python_version():
+    required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"]
+    workflows = "".join(path.read_text() for path in ROOT.glob(".github/workflows/*.yml"))
+    used = re.findall(r'python(?::|-version: ")(3\.\d+)', workflows + DOCKERFILE)
+    assert {f">={version}" for version in used} == {required}
 
 
 def test_dependabot_can_find_the_base_image():

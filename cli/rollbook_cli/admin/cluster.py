@@ -93,7 +93,7 @@ async def _fetch_replica_status(api: ApiClient) -> ClusterView | None:
     try:
         async with asyncio.timeout(REPLICA_TIMEOUT):
             return await api.fetch_json("/cluster", ClusterView, scoped=False)
-    except (click.ClickException, TimeoutError):
+    except click.ClickException, TimeoutError:
         return None
 
 

@@ -410,7 +410,9 @@ async def check_permissions(api: ApiClient, client: str | None, service: str | N
         key = make_service_key(named["service"], namespace=named["namespace"], group=named["group"])
         found.configs = []
         found.services = [
-            g for g in found.services if all(map(matches_wildcards, (g.namespace, g.group, g.service), key))
+            g
+            for g in found.services
+            if all(map(matches_wildcards, (g.namespace, g.group, g.service), key, strict=False))
         ]
     rows = [("ACCESS", "CONFIGURATIONS", "GRANTED BY")]
     rows += [(grant.access, grant.configs, str(grant.source)) for grant in found.configs]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import signal
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
 import click
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
     from rollbook_cli.connection.api_client import ApiClient
 
-CommandT = TypeVar("CommandT", bound="Callable[..., Any] | click.Command")
 
 STANDARD_INPUT: Final = "-"
 
@@ -91,7 +90,9 @@ def make_base_query(base_version: int | None) -> dict[str, str]:
     return {} if base_version is None else {"base_version": str(base_version)}
 
 
-def data_id_pattern_argument(**options: Any) -> Callable[[CommandT], CommandT]:
+def data_id_pattern_argument[CommandT: Callable[..., Any] | click.Command](
+    **options: Any,
+) -> Callable[[CommandT], CommandT]:
     """Return a DATAID argument that also accepts wildcard patterns."""
 
     def check(context: click.Context, parameter: click.Parameter, value: str) -> str:

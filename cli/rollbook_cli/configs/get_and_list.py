@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -54,7 +54,7 @@ async def list_configs(api: ApiClient, data_id: str, output: str, *, all_namespa
         # A single corrupted configuration fails this request, but it must not hide all the others.
         click.echo(f"Warning: gray releases are not shown: {error.message}", err=True)
     rows = [("NAMESPACE", "GROUP", "NAME", "TYPE", "VERSION", "GRAY RELEASE", "CHANGED (UTC)", "BY")]
-    result = []
+    result: list[dict[str, Any]] = []
     for key, info in sorted((gray | regular).items()):
         version = info.version if key in regular else None
         state = f"rollout {info.rollout.state}" if info.rollout else "active" if key in gray else "-"

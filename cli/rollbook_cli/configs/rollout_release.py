@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.model.config_responses import (
     ConfigClients,
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
     from rollbook_common.rollouts.settings import RolloutOptions
 
-T = TypeVar("T")
 
 RETRY_INTERVAL: Final = 0.5
 STOP_TIME: Final = 30.0
@@ -83,7 +82,9 @@ class RolloutRelease:
         self.beta: GrayVersion | None = None
         self.may_exist = self.is_fix = False
 
-    async def _send(self, method: str, path: str, type_: type[T], body: object = None, **options: Any) -> T:
+    async def _send[T](
+        self, method: str, path: str, type_: type[T], body: object = None, **options: Any
+    ) -> T:
         deadline = time.monotonic() + self._options.timeout
         while True:
             try:

@@ -12,7 +12,7 @@ import contextlib
 import copy
 import json
 from http import HTTPStatus
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from urllib.parse import urlencode, urlsplit
 
 import click
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
     from rollbook.errors import ProblemDetails
 
-T = TypeVar("T")
 
 LONG_POLL_SECONDS = 30
 
@@ -128,12 +127,12 @@ class ApiClient(HttpClient):
     def url(self) -> str:
         return self._base
 
-    async def fetch_json(
+    async def fetch_json[T](
         self, path: str, answer_type: type[T], *, query: dict[str, str] | None = None, scoped: bool = True
     ) -> T:
         return await self.send_json("GET", path, answer_type, query=query, scoped=scoped)
 
-    async def send_json(
+    async def send_json[T](
         self,
         method: str,
         path: str,

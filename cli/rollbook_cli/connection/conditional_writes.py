@@ -6,7 +6,7 @@ the record has changed.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     from rollbook_cli.connection.api_client import ApiClient
 
-T = TypeVar("T")
 
 _MAX_ATTEMPTS: Final = 50
 """An attempt fails only if another client has just changed the record, so there is no need to back off."""
@@ -34,7 +33,7 @@ def require_unchanged(etag: str | None) -> dict[str, str]:
     return {"If-Match": etag} if etag else {}
 
 
-async def fetch_for_update(api: ApiClient, path: str, type_: type[T]) -> tuple[T | None, dict[str, str]]:
+async def fetch_for_update[T](api: ApiClient, path: str, type_: type[T]) -> tuple[T | None, dict[str, str]]:
     """Return a record, or ``None`` if it does not exist, and the headers from `require_unchanged`."""
     try:
         response = await api.send("GET", path, query=api.scope)
@@ -45,7 +44,7 @@ async def fetch_for_update(api: ApiClient, path: str, type_: type[T]) -> tuple[T
     return api.decode(response, type_), require_unchanged(response.headers.get("ETag", ""))
 
 
-async def retry_if_changed(what: str, read_and_write: Callable[[], Awaitable[T]]) -> T:
+async def retry_if_changed[T](what: str, read_and_write: Callable[[], Awaitable[T]]) -> T:
     """Call ``read_and_write`` until the precondition of its write is satisfied, and return its result."""
     for _ in range(_MAX_ATTEMPTS):
         try:

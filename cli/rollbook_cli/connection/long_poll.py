@@ -6,7 +6,7 @@ The loops retry while the server is unreachable, so that these commands survive 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -19,12 +19,11 @@ if TYPE_CHECKING:
 
     from rollbook_cli.connection.api_client import ApiClient
 
-T = TypeVar("T")
 
 RETRY_INTERVAL: Final = 0.5
 
 
-async def repeat_request(
+async def repeat_request[T](
     request: Callable[[], Awaitable[T]], on_unreachable: Callable[[UnreachableError], None] | None = None
 ) -> AsyncIterator[T]:
     """Send a request repeatedly and yield each response.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -150,7 +150,7 @@ async def print_differences(api: ApiClient, files: Sequence[str]) -> bool:
     changes = await plan_changes(api, wanted, frozenset())
     for change in changes:
         records = (change.present and change.present.record, change.new)
-        specs = [{} if record is None else make_spec(record) for record in records]
+        specs: list[dict[str, Any]] = [{} if record is None else make_spec(record) for record in records]
         # Compare the content separately, because masking its secrets depends on its format.
         texts = [spec.pop("text", "") for spec in specs]
         _print_diff(change.identity, [format_yaml(spec) if spec else "" for spec in specs], ["yaml", "yaml"])

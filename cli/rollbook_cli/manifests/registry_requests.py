@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -58,8 +58,6 @@ if TYPE_CHECKING:
     from rollbook.model.config_responses import ConfigInfo
     from rollbook_cli.connection.api_client import ApiClient
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 MAX_PARALLEL_REQUESTS: Final = 16
 
@@ -93,7 +91,7 @@ class _GrayRules(msgspec.Struct):
     gray: list[_GrayRule]
 
 
-async def map_in_parallel(
+async def map_in_parallel[T, R](
     function: Callable[[T], Awaitable[R]], items: Sequence[T], *, label: str = "Fetching"
 ) -> list[R]:
     """Call a function for each item with limited concurrency. The first error cancels the other calls."""
@@ -250,7 +248,7 @@ async def _fetch_namespaces(api: ApiClient) -> AsyncIterator[StoredRecord]:
 
 async def _fetch_roles(api: ApiClient) -> AsyncIterator[StoredRecord]:
     for role in await fetch_roles(api):
-        fields = msgspec.structs.asdict(role) | {
+        fields: dict[str, Any] = msgspec.structs.asdict(role) | {
             "grants": [
                 GrantSpec(
                     access=cast("Any", g.access),

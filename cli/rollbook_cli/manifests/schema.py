@@ -11,7 +11,7 @@ import contextlib
 import math
 import re
 from decimal import Decimal
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -266,7 +266,7 @@ class GrayRelease(_Spec, frozen=True, kw_only=True):
         return f"{self.namespace}/{self.group}/{self.data_id}/{self.gray_name}"
 
 
-Record: TypeAlias = (
+type Record = (
     Namespace | ServicePolicy | ExternalInstance | InstanceOverride | Configuration | GrayRelease | Role
 )
 

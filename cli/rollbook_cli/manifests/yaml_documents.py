@@ -44,7 +44,7 @@ def parse_yaml(text: str) -> list[Document]:
         ) from None
     except yaml.MarkedYAMLError as error:
         raise _explain_error(error, text) from None
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         raise DocumentError(
             parser.line + 1 if parser is not None else 1,
             "invalid YAML: an escape sequence or version number is out of range",

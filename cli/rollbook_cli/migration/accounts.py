@@ -135,7 +135,10 @@ def _is_granted(need: _Need, granted: Permissions) -> bool:
     if granted.services_enforced:
         grants[NAMING] = [(g.access, g.namespace, g.group, g.service) for g in granted.services]
     return all(
-        any(level in {part, WRITE} and all(map(matches_wildcards, scope, names)) for level, *scope in given)
+        any(
+            level in {part, WRITE} and all(map(matches_wildcards, scope, names, strict=False))
+            for level, *scope in given
+        )
         for kind, given in grants.items()
         if type_ in {kind, WILDCARD}
         for part in ((READ, WRITE_ONLY) if access == WRITE else (access,))

@@ -374,8 +374,9 @@ def _explain_offline(place: dict[str, Any], instance_key: str) -> str:
 
 
 def _is_bridge_copy(instance: NacosInstance) -> bool:
-    marks = select_fields(instance, "ip", "port", "instance_id") | {"metadata": _get_metadata(instance)}
-    return find_bridge_origin(Instance(key=InstanceKey(""), **marks)) is not None
+    fields = select_fields(instance, "ip", "port", "instance_id")
+    marked = Instance(key=InstanceKey(""), metadata=_get_metadata(instance), **fields)
+    return find_bridge_origin(marked) is not None
 
 
 def _get_metadata(instance: NacosInstance) -> dict[str, str]:

@@ -6,7 +6,7 @@ Tables are meant for people. The JSON, YAML and name formats are meant for scrip
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
@@ -18,7 +18,6 @@ from rollbook_common.program.terminal_output import escape_json
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-F = TypeVar("F", bound="Callable[..., Any]")
 
 TABLE: Final = "table"
 WIDE: Final = "wide"
@@ -44,7 +43,7 @@ no_headers_option = click.option(
 )
 
 
-def output_option(function: F) -> F:
+def output_option[F: "Callable[..., Any]"](function: F) -> F:
     """Add ``--output`` and ``--no-headers``. :func:`format_table` reads the latter from the click context."""
     return _format_option(no_headers_option(function))
 

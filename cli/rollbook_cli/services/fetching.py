@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -24,7 +24,6 @@ from rollbook_common.api.responses import OverrideListed, Overrides
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-T = TypeVar("T")
 
 MAX_PARALLEL_REQUESTS: Final = 16
 
@@ -98,7 +97,7 @@ async def fetch_selected_outages(api: ApiClient, *, all_namespaces: bool = False
     return {key: each for key, each in found.items() if has_all_groups or each.group == api.scope["group"]}
 
 
-async def _ask_registry_of_sidecar(api: ApiClient, fetch: Callable[[ApiClient], Awaitable[T]]) -> T | None:
+async def _ask_registry_of_sidecar[T](api: ApiClient, fetch: Callable[[ApiClient], Awaitable[T]]) -> T | None:
     session_url = (await api.fetch_json("/healthz", SidecarHealth, scoped=False)).registry
     for url in guess_http_urls(session_url) if session_url else []:
         with contextlib.suppress(click.ClickException, TimeoutError):

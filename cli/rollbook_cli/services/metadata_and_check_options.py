@@ -7,7 +7,7 @@ current record.
 from __future__ import annotations
 
 import functools
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
@@ -19,7 +19,6 @@ from rollbook_common.settings.declarations import option_type
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-F = TypeVar("F", bound="Callable[..., Any]")
 
 ACCEPTED_PAIR: Final = "KEY=VALUE to set a key, or KEY- to remove one"
 
@@ -51,7 +50,7 @@ _CHECK_OPTIONS: Final = (
 )
 
 
-def check_options(function: F) -> F:
+def check_options[F: "Callable[..., Any]"](function: F) -> F:
     """Add the options that :func:`change_check` reads."""
     return functools.reduce(lambda decorated, option: option(decorated), reversed(_CHECK_OPTIONS), function)
 
@@ -63,7 +62,7 @@ def change_check(present: Check | None, options: dict[str, Any]) -> Check | None
     return msgspec.structs.replace(present or Check(), **given) if given else present
 
 
-def metadata_option(help_: str) -> Callable[[F], F]:
+def metadata_option[F: Callable[..., Any]](help_: str) -> Callable[[F], F]:
     return click.option(
         "--metadata",
         "-m",

@@ -16,7 +16,7 @@ from __future__ import annotations
 import io
 import unicodedata
 import zipfile
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, Protocol
 
 from rollbook.errors import Problem
 from rollbook.model.configs import CONFIG_TYPES, guess_config_type
@@ -41,7 +41,6 @@ from rollbook_common.files.text_encoding import convert_to_utf8
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-T = TypeVar("T")
 
 _BASE_METADATA_BYTES: Final = 16 * 1024 * 1024
 _BASE_METADATA_ITEMS: Final = 20_000
@@ -332,7 +331,7 @@ class ConfigArchive:
 
     # --- metadata --------------------------------------------------------------------------------------
 
-    def _parse_metadata(self, file: SourceFile, parse: Callable[[bytes, int], T]) -> T:
+    def _parse_metadata[T](self, file: SourceFile, parse: Callable[[bytes, int], T]) -> T:
         if file.fault:
             raise _make_metadata_problem(file, file.fault)
         self._limits.check(metadata_bytes=file.size)

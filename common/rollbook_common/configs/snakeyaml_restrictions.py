@@ -52,7 +52,7 @@ def _select_pattern(token: Any, *, is_in_flow: bool) -> re.Pattern[str] | None:
     if isinstance(token, yaml.ScalarToken):
         if token.plain:
             return _IN_FLOW_PLAIN if is_in_flow else _IN_PLAIN
-        return {'"': _IN_DOUBLE_QUOTES, "|": _IN_BLOCK, ">": _IN_BLOCK}.get(token.style)
+        return {'"': _IN_DOUBLE_QUOTES, "|": _IN_BLOCK, ">": _IN_BLOCK}.get(token.style or "")
     if isinstance(token, yaml.AnchorToken):
         return _IN_ANCHOR
     return _BETWEEN_TOKENS if isinstance(token, yaml.DirectiveToken) else None

@@ -83,7 +83,7 @@ class LimitedLoader(Composer, CollisionCheckingConstructor, Resolver):
         else:
             try:
                 return super().construct_object(node, deep)
-            except (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError):
+            except ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError:
                 # PyYAML does not validate values such as `2024-13-45` or `!!bool maybe` before converting.
                 problem = f"the value is not a valid {node.tag.rpartition(':')[2]}"
         raise _make_error(node, f"{problem}; if it is meant to be a string, put it in quotes")

@@ -79,7 +79,7 @@ def _read_current_context(paths: str) -> dict[str, Any]:
         config = _load_kubeconfig(file)
         try:
             _merge_kubeconfig(merged, config, file.absolute().parent)
-        except (AttributeError, KeyError, TypeError):
+        except AttributeError, KeyError, TypeError:
             raise LookupError(
                 f"{file} is not a kubeconfig: clusters, users and contexts must be lists of named entries"
             ) from None

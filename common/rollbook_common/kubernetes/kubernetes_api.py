@@ -193,7 +193,7 @@ class KubeApi:
                 "name": account["name"],
                 "uid": account["uid"],
             }
-        except (IndexError, KeyError, TypeError, ValueError):
+        except IndexError, KeyError, TypeError, ValueError:
             return None
 
     async def get(self, path: str, *, accept: str = _JSON, **params: str) -> Any:
@@ -359,5 +359,5 @@ async def raise_kube_error(response: aiohttp.ClientResponse) -> None:
     try:
         status = json.loads(text)
         raise KubeError(response.status, status.get("reason", ""), status.get("message", ""))
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         raise KubeError(response.status, response.reason or "", text[:200]) from None

@@ -65,7 +65,7 @@ def is_issued_by(chain: Sequence[str], cas: Sequence[str], now: float) -> bool:
             own, other = (x509.load_pem_x509_certificate(pem.encode()) for pem in (certificate, issuer))
             if own != other:
                 own.verify_directly_issued_by(other)
-        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
             return False
         return (
             other.not_valid_before_utc.timestamp() - CLOCK_SKEW <= now < other.not_valid_after_utc.timestamp()

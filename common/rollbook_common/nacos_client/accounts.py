@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.nacos_client.json_endpoints import Response, read_list
 
 if TYPE_CHECKING:
     from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 
-T = TypeVar("T")
 
 _QUERY: Final = {"search": "accurate"}
 
@@ -35,7 +34,7 @@ class _Binding(Response, frozen=True):
 
 
 async def read_accounts(api: RemoteHttpApi) -> Accounts:
-    async def read_all(type_: type[T], name: str) -> list[T]:
+    async def read_all[T](type_: type[T], name: str) -> list[T]:
         return await read_list(api, type_, {f"/v3/auth/{name}/list": _QUERY, f"/v1/auth/{name}s": _QUERY})
 
     accounts = Accounts({user.username: [] for user in await read_all(_User, "user")}, {})

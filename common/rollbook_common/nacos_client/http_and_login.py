@@ -10,7 +10,7 @@ import re
 import ssl
 import time
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from rollbook_common.nacos_client.remote_settings import RemoteAddress, RemoteSettings
 
-T = TypeVar("T")
 
 CONNECT_TIMEOUT: Final = 5.0
 READ_TIMEOUT: Final = 10.0
@@ -74,7 +73,7 @@ class RemoteHttpApi:
         if self._session is not None:
             await self._session.close()
 
-    async def try_addresses(self, attempt: Callable[[RemoteAddress], Awaitable[T]]) -> T:
+    async def try_addresses[T](self, attempt: Callable[[RemoteAddress], Awaitable[T]]) -> T:
         """Return the result from the first address that is reachable."""
         failures = []
         for address in self._addresses.copy():
@@ -165,7 +164,7 @@ class RemoteHttpApi:
             "forbidden", f"{detail}; check the permissions of the user in --remote-credentials-file"
         )
 
-    async def call_with_token(self, send: Callable[[str], Awaitable[T]]) -> T:
+    async def call_with_token[T](self, send: Callable[[str], Awaitable[T]]) -> T:
         """Send a request with the current token, and repeat it with a new token if it is denied.
 
         Servers report an expired or revoked token with the same code as a missing permission.
@@ -213,7 +212,7 @@ class RemoteHttpApi:
                 break
         try:
             return msgspec.json.decode(response.body, type=_Login, strict=False)
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             advice = "check the name and password in --remote-credentials-file"
             if response.status in UNSUPPORTED_STATUSES:
                 advice = self.address_advice

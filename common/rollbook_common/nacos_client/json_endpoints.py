@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -17,10 +17,8 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_common.nacos_client.http_and_login import HttpResponse, RemoteHttpApi
 
-T = TypeVar("T")
-K = TypeVar("K")
 
-Endpoints: TypeAlias = "Mapping[str, Mapping[str, str | int]]"
+type Endpoints = Mapping[str, Mapping[str, str | int]]
 """The path and query of the same request in each version of the API, in order of preference."""
 
 PAGE_SIZE: Final = 100_000
@@ -48,7 +46,7 @@ class Response(msgspec.Struct, rename="camel", kw_only=True, frozen=True):
     """
 
 
-class Page(Response, Generic[T], frozen=True):
+class Page[T](Response, frozen=True):
     page_items: list[T]
     total_count: int
 
@@ -57,7 +55,7 @@ class _Status(Response, frozen=True):
     code: int
 
 
-async def read(api: RemoteHttpApi, type_: type[T], endpoints: Endpoints) -> T:
+async def read[T](api: RemoteHttpApi, type_: type[T], endpoints: Endpoints) -> T:
     """Read the first endpoint that the server supports. If ``type_`` is ``object``, it can be ``None``."""
     for path in [*api.working_paths & endpoints.keys()] or endpoints:
         response = await api.get(path, endpoints[path])
@@ -73,7 +71,7 @@ async def read(api: RemoteHttpApi, type_: type[T], endpoints: Endpoints) -> T:
     raise Problem("not_found", f"{response.url} responded with status {response.status}")
 
 
-async def read_list(api: RemoteHttpApi, type_: type[T], endpoints: Endpoints) -> list[T]:
+async def read_list[T](api: RemoteHttpApi, type_: type[T], endpoints: Endpoints) -> list[T]:
     """Read all pages of a list of distinct items."""
 
     async def read_page(paging: dict[str, int]) -> tuple[int, dict[T, None]]:
@@ -84,7 +82,7 @@ async def read_list(api: RemoteHttpApi, type_: type[T], endpoints: Endpoints) ->
     return [*await read_pages(read_page, " or ".join(endpoints))]
 
 
-async def read_pages(
+async def read_pages[K, T](
     read_page: Callable[[dict[str, int]], Awaitable[tuple[int, dict[K, T]]]], subject: str
 ) -> dict[K, T]:
     """Return a complete list. ``read_page`` receives the paging parameters, and returns total and items."""
@@ -117,14 +115,14 @@ def _is_missing_resource(response: HttpResponse) -> bool:
     """Distinguish a missing resource from a missing endpoint, which has the same HTTP status."""
     try:
         return msgspec.json.decode(response.body, type=_Status).code == _RESOURCE_NOT_FOUND
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return False
 
 
 def _decode(url: str, body: bytes) -> object:
     try:
         value = msgspec.json.decode(body)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         raise Problem("internal", f"{url} did not respond with JSON") from None
     if isinstance(value, dict) and "code" in value:
         if value["code"] not in (0, HTTPStatus.OK):
@@ -149,7 +147,7 @@ def _normalize(value: object) -> object:
     return value
 
 
-def convert(value: object, type_: type[T]) -> T:
+def convert[T](value: object, type_: type[T]) -> T:
     try:
         return msgspec.convert(value, type_, strict=False)
     except msgspec.ValidationError as error:

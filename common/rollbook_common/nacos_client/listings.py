@@ -315,7 +315,7 @@ def _parse_page(body: bytes) -> tuple[int, _Items] | None:
     """Return the total count and the names on a page, or ``None`` if the body is not a list at all."""
     try:
         page: _Page | list[_Item] = msgspec.json.decode(body, type=_Page | list[_Item])
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return None
     if isinstance(page, _Page) and page.data is not None:
         page = page.data

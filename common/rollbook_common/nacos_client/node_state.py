@@ -6,7 +6,7 @@ that aggregate them silently omit any node that is slow or unreachable, so each 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import field
 
@@ -17,8 +17,6 @@ from rollbook_common.nacos_client.json_endpoints import Response, name_config, r
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
-
-T = TypeVar("T")
 
 
 class Connection(Response, frozen=True):
@@ -132,5 +130,5 @@ class NacosNode:
         }
         return [*(await read(self._api, _Listeners, endpoints)).by_ip]
 
-    async def _read(self, type_: type[T], path: str, old_path: str, **query: str) -> T:
+    async def _read[T](self, type_: type[T], path: str, old_path: str, **query: str) -> T:
         return await read(self._api, type_, {f"/v3/admin{path}": query, old_path: query})

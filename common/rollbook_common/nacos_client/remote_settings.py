@@ -93,7 +93,7 @@ def parse_remote_address(text: str, grpc_port: int = 0) -> RemoteAddress:
         port = {"": DEFAULT_HTTP_PORT, "http": 80, "https": 443}[parts.scheme]
         port = port if parts.port is None else identifiers.check_port(parts.port)
         host = identifiers.check_ip(parts.hostname or "")
-    except (KeyError, ValueError, Problem):
+    except KeyError, ValueError, Problem:
         raise bad_value("--remote", text, _ACCEPTED_REMOTE) from None
     if parts.query or parts.fragment or " " in parts.path or "//" in parts.path:
         raise bad_value("--remote", text, _ACCEPTED_REMOTE)

@@ -8,7 +8,7 @@ import ssl
 import threading
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import webencodings
 
@@ -18,7 +18,6 @@ from rollbook.net.tls_context import make_verifying_context
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 log = logging.getLogger("rollbook.client")
 
@@ -127,7 +126,7 @@ def read_certificates(path: Path) -> str:
     return "".join(found)
 
 
-def load_certificate_file(
+def load_certificate_file[T](
     path: Path,
     field: str,
     *,
@@ -156,7 +155,7 @@ def _unusable_ca_problem(field: str, what: str, reason: str) -> Problem:
     return Problem("bad_value", detail, field=field, accepted=ACCEPTED_CA)
 
 
-class FileReloader(Generic[T]):
+class FileReloader[T]:
     """A thread-safe cache for a value that is loaded from files.
 
     Certificates are rotated in place, so every call to :meth:`load_current` uses ``stat`` to check for

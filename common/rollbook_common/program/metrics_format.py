@@ -14,7 +14,7 @@ def encode_metrics(registry: CollectorRegistry, accept: str) -> tuple[bytes, str
 
     try:
         encode, content_type = choose_encoder(accept)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # choose_encoder() fails if the Accept header contains a non-numeric version.
         encode, content_type = choose_encoder("")
     return encode(registry), content_type

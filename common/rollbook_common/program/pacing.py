@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.program.pausable_computations import sort_in_steps
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from rollbook_common.program.pausable_computations import Steps
 
-T = TypeVar("T")
 
 SLICE_SECONDS: Final = 0.005
 """How long a loop runs before it lets other tasks run."""
@@ -51,7 +50,7 @@ async def wait_for_turn(turns: asyncio.Semaphore) -> None:
         await asyncio.sleep(0)
 
 
-async def paced(items: Iterable[T]) -> AsyncIterator[T]:
+async def paced[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over items, and let other tasks run whenever the loop has used up its time slice.
 
     Pass a copy of any collection that other tasks can change.
@@ -63,7 +62,7 @@ async def paced(items: Iterable[T]) -> AsyncIterator[T]:
             await pacer.pause_if_due()
 
 
-async def run_paced(steps: Steps[T]) -> T:
+async def run_paced[T](steps: Steps[T]) -> T:
     """Run a computation to its end, and let other tasks run whenever it has used up its time slice."""
     pacer = Pacer()
     while True:
@@ -76,7 +75,7 @@ async def run_paced(steps: Steps[T]) -> T:
             await pacer.pause_if_due()
 
 
-async def run_and_measure(steps: Steps[T]) -> tuple[T, float]:
+async def run_and_measure[T](steps: Steps[T]) -> tuple[T, float]:
     """Like `run_paced`, but also return the CPU seconds of the computation, without those of other tasks."""
     pacer, cost, began = Pacer(), 0.0, time.thread_time()
     while True:
@@ -96,7 +95,7 @@ def run_slice(steps: Iterator[None]) -> bool:
     return all(time.perf_counter() < deadline for _ in steps)
 
 
-async def select_paced(
+async def select_paced[T](
     items: Iterable[T], matches: Callable[[T], object], *, sort_key: Callable[[T], Any] | None = None
 ) -> list[T]:
     """Return the matching items, sorted if there is a ``sort_key``. The items are copied first."""

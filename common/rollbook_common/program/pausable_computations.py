@@ -9,14 +9,12 @@ from __future__ import annotations
 import heapq
 from collections.abc import Generator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-T = TypeVar("T")
-
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 """A computation that yields between its steps and returns a result."""
 
 REMOVALS_PER_STEP: Final = 100
@@ -33,11 +31,11 @@ BYTES_PER_STEP: Final = 32 * 1024
 """The size of a step for code that works in batches or cannot read a clock. It takes a few milliseconds."""
 
 
-def split_into_steps(items: Sequence[T]) -> list[Sequence[T]]:
+def split_into_steps[T](items: Sequence[T]) -> list[Sequence[T]]:
     return [items[start : start + ITEMS_PER_STEP] for start in range(0, len(items), ITEMS_PER_STEP)]
 
 
-def finish_steps(steps: Generator[object, None, T]) -> T:
+def finish_steps[T](steps: Generator[object, None, T]) -> T:
     """Run a computation to its end without pausing."""
     while True:
         try:
@@ -47,7 +45,7 @@ def finish_steps(steps: Generator[object, None, T]) -> T:
             return result
 
 
-def sort_in_steps(items: list[T], key: Callable[[T], Any] | None = None) -> Steps[list[T]]:
+def sort_in_steps[T](items: list[T], key: Callable[[T], Any] | None = None) -> Steps[list[T]]:
     """Return the same result as ``sorted``, which takes over 100 ms for the largest lists in a registry."""
     run_length = 20 * ITEMS_PER_STEP  # sorting an item is cheap, and fewer runs are faster to merge
     runs: list[list[T]] = []

@@ -10,14 +10,13 @@ import os
 import shutil
 import sys
 import time
-from typing import TYPE_CHECKING, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self
 
 from rollbook_common.program.terminal_output import STATUS_LINE
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-T = TypeVar("T")
 
 DELAY: Final = 0.5
 """Seconds before the bar first appears."""
@@ -53,7 +52,7 @@ class Progress:
         STATUS_LINE.show(f"{self._label} {text}"[: shutil.get_terminal_size().columns - 1])
 
 
-def track_progress(items: Collection[T], label: str) -> Iterator[T]:
+def track_progress[T](items: Collection[T], label: str) -> Iterator[T]:
     """Yield the items, and show how many of them the caller has processed."""
     with Progress(label, len(items)) as progress:
         for item in items:

@@ -16,7 +16,7 @@ import dataclasses
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Any, Final, get_type_hints
 
 import click
 from click.core import ParameterSource
@@ -103,8 +103,6 @@ _METADATA_KEY: Final = "rollbook.setting"
 _CHECKS_KEY: Final = "rollbook.check-config"
 _PRINTS_KEY: Final = "rollbook.print-config"
 _HELP_ALL_KEY: Final = "rollbook.help-all"
-
-S = TypeVar("S")
 
 
 def setting(default: Any, help: str, **meta: Any) -> Any:  # noqa: A002  # same name as in click and argparse
@@ -357,7 +355,7 @@ def _show_all_help(context: click.Context, _: click.Parameter, value: bool) -> N
         context.exit()
 
 
-def settings_command(
+def settings_command[S](
     name: str,
     settings: type[S],
     *,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.model.config_responses import ROLLOUT_FAILED, ROLLOUT_RUNNING, RolloutStatus
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from rollbook_operator.configs.core.config_map_parser import RolloutSettings
     from rollbook_operator.registry_client import RegistryClient
 
-T = TypeVar("T")
 
 STEP_STARTED: Final = "ConfigRolloutStep"
 CANCELED: Final = "ConfigRolloutCanceled"
@@ -222,7 +221,7 @@ class MapRollout:
             lambda: self._registry.update_rollout(self._source, update, contents, is_fix=self.is_fix)
         )
 
-    async def _call(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _call[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Retry a request for as long as the registry is unavailable. The judges notice the gap."""
         failures = 0
         while True:

@@ -448,7 +448,7 @@ def _parse_values(annotations: Mapping[str, str], values: dict[str, Any]) -> Ite
             yield AnnotationProblem(annotation, text, str(invalid))
         except Problem as problem:
             yield AnnotationProblem(annotation, text, problem.accepted)
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             yield AnnotationProblem(annotation, text, accepted)
 
 

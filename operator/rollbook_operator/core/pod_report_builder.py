@@ -64,7 +64,7 @@ def is_nacos_pod(pod: Mapping[str, Any]) -> bool:
         return True
     try:
         return bool(parse_nacos_clients((pod["metadata"].get("annotations") or {})[NACOS_CLIENT]))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return False
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -12,7 +12,7 @@ API_GROUP: Final = "rollbook.io"
 API_VERSION: Final = "v1alpha1"
 API_PATH: Final = f"/apis/{API_GROUP}/{API_VERSION}"
 
-CustomResource: TypeAlias = "Mapping[str, Any]"
+type CustomResource = Mapping[str, Any]
 
 
 class ResourceKind(enum.Enum):
@@ -44,7 +44,7 @@ def resource_name(resource: CustomResource) -> ResourceName:
     return ResourceName(metadata["namespace"], metadata["name"])
 
 
-ResourceGeneration: TypeAlias = tuple[str, int]
+type ResourceGeneration = tuple[str, int]
 
 
 def resource_generation(resource: CustomResource) -> ResourceGeneration:

@@ -11,7 +11,7 @@ when the desired record changes or the cache is refreshed.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import structlog
 
@@ -45,8 +45,6 @@ if TYPE_CHECKING:
     from rollbook_operator.custom_resources.core.conditions import ResourceCondition
     from rollbook_operator.registry_client import RegistryClient
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 log = structlog.get_logger("rollbook.operator")
 
@@ -55,7 +53,7 @@ def _describe_service(key: ServiceKey) -> str:
     return f"{key.namespace}/{key.group}/{key.name}"
 
 
-class RecordSet(Generic[K, V]):
+class RecordSet[K, V]:
     """Tracks the desired records of one kind, the records in the registry, and any rejected writes.
 
     With ``deletes_lost``, an unclaimed record is deleted even if the registry has lost it in a restart. The

@@ -14,7 +14,7 @@ import asyncio
 import dataclasses
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 import structlog
@@ -75,9 +75,6 @@ NOT_EVALUATED: Final = ""
 TERMINAL_CODES: Final = frozenset({"pod_terminating", "pod_gone"})
 """Error codes that mean the pod shut down while its entry was in flight. They need no warning or retry."""
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 
 class RegistryWriter(Protocol):
     """The subset of :class:`rollbook.Client` that the controller uses."""
@@ -89,13 +86,13 @@ class RegistryWriter(Protocol):
     def report_pod_health(self, pods: Mapping[str, PodHealth | None]) -> None: ...
 
 
-class QueuedItem(NamedTuple, Generic[K, V]):
+class QueuedItem[K, V](NamedTuple):
     key: K
     value: V
     queued_at: float
 
 
-class CoalescingQueue(Generic[K, V]):
+class CoalescingQueue[K, V]:
     """A queue that keeps only the latest value for each key, along with the time the key was first queued."""
 
     def __init__(self) -> None:

@@ -120,7 +120,7 @@ def lookup_timeout(query: Mapping[str, str]) -> float:
     """Return the DNS lookup timeout, which is half the timeout that the API server passes in the URL."""
     try:
         return parse_duration(query["timeout"]) / 2
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return LOOKUP_TIMEOUT
 
 

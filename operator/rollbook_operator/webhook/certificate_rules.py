@@ -45,7 +45,7 @@ def find_certificate_fault(
         authorities = x509.load_pem_x509_certificates(bundle.ca_certificate)
         key = serialization.load_pem_private_key(bundle.key, password=None).public_key()
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, TypeError, x509.ExtensionNotFound):
+    except ValueError, TypeError, x509.ExtensionNotFound:
         return "unreadable"
     faults = {
         "other_name": name not in names.get_values_for_type(x509.DNSName),
@@ -63,7 +63,7 @@ def find_certificate_fault(
 def _is_signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 

@@ -114,6 +114,6 @@ class ApiServerClient:
         try:
             status = json.loads(text)
             detail = f"{status.get('reason', '')}: {status.get('message', '')}"
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             detail = f"{response.reason}: {text[:200]}"
         raise ApiServerError(response.status, detail)

@@ -13,7 +13,7 @@ import sys
 from collections import Counter
 from contextvars import ContextVar
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 log = structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.INFO))
 
 AuditResult = Literal["success", "unchanged", "denied", "failed"]
-RecordT = TypeVar("RecordT", bound=msgspec.Struct)
 
 MAX_TEXT_LENGTH: Final = 512
 MAX_LISTED_OBJECTS: Final = 100
@@ -112,7 +111,7 @@ def can_see_authors(viewer: ClientIdentity) -> bool:
     return viewer.role not in ANONYMOUS_ROLES
 
 
-def present_record(record: RecordT, *, with_author: bool) -> RecordT:
+def present_record[RecordT: msgspec.Struct](record: RecordT, *, with_author: bool) -> RecordT:
     """Return a durable record for a response. Unless ``with_author`` is set, its authors are left blank."""
     if with_author:
         return record

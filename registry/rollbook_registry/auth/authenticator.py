@@ -75,7 +75,7 @@ def _split_authorization(authorization: str) -> tuple[str, str]:
 def _decode_basic(credential: str) -> tuple[str, str]:
     try:
         name, colon, password = base64.b64decode(credential, validate=True).decode().partition(":")
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         colon = ""
     if not colon:
         raise _make_header_error("valid Basic credentials")

@@ -110,7 +110,7 @@ class FirstAdministrator:
             password = password_rules.normalize_password(
                 await asyncio.to_thread(read_password_file, password_file)
             )
-        except (OSError, ValueError, Problem):
+        except OSError, ValueError, Problem:
             # The file is only needed for the first start, so it may have been deleted since.
             return False
         async with self._password_checker.hasher.acquire_hashing_slot():

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
-T = TypeVar("T")
 
 _running: Final[set[asyncio.Task[Any]]] = set()
 """Keeps the tasks alive, because the event loop holds only weak references to them."""
 
 
-async def run_to_completion(coroutine: Coroutine[Any, Any, T]) -> T:
+async def run_to_completion[T](coroutine: Coroutine[Any, Any, T]) -> T:
     task = asyncio.create_task(coroutine, name="login")
     _running.add(task)
     task.add_done_callback(_forget_task)

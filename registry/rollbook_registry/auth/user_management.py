@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 import structlog
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.logins")
 
-T = TypeVar("T")
 
 MAX_USERS: Final = 1000
 
@@ -277,7 +276,7 @@ class UserService:
                 accepted=Phrase("a user other than the last administrator"),
             )
 
-    async def _run_user_change(self, change: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _run_user_change[T](self, change: Callable[[], Coroutine[Any, Any, T]]) -> T:
         async def change_alone() -> T:
             async with self._user_lock:
                 return await change()

@@ -139,7 +139,7 @@ def _read_backup(path: Path, _version: object) -> BackupContent:
         while data := file.readline(_MAX_LINE_BYTES):
             try:
                 line = decode(data)
-            except (msgspec.MsgspecError, UnicodeError, RecursionError):
+            except msgspec.MsgspecError, UnicodeError, RecursionError:
                 break
             if line.records is None:
                 count += 1

@@ -124,7 +124,7 @@ def _limit_kept_backups(directory: Path, backups: list[BackupFile]) -> list[Back
 def _read_loss(backup: BackupFile) -> int:
     try:
         return int(locate_keep_marker(backup.path).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from rollbook.patterns import compile_wildcards
 from rollbook_common.api.config_search import ConfigMatch, ConfigMatches
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.search import ConfigFilter
 
-T = TypeVar("T")
 
 MAX_LINES: Final = 5
 PAGE_SECONDS: Final = 3.0
@@ -121,7 +120,7 @@ class ContentSearch:
         return lines, is_complete or config_type not in KEYED_TYPES
 
 
-async def _run(content: bytes, job: Callable[[], T]) -> T:
+async def _run[T](content: bytes, job: Callable[[], T]) -> T:
     # Process small files on the event loop, in paced steps. A worker thread that processed them back to back
     # would hold the GIL, and the event loop would have to wait for it after every system call.
     return job() if len(content) <= MAX_SMALL_JOB_BYTES else await run_in_worker(job)

@@ -13,15 +13,13 @@ import functools
 import math
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 MAX_RUNNING_REQUESTS: Final = 2
 MAX_PENDING_REQUESTS: Final = 64
@@ -32,12 +30,14 @@ _WORKER: Final = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rollbook-
 _SMALL_JOB_WORKER: Final = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rollbook-small-content")
 
 
-async def run_in_worker(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_in_worker[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function in the thread for large jobs, after the jobs that are already waiting."""
     return await run_by_size(math.inf, function, *args, **kwargs)
 
 
-async def run_by_size(size: float, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_by_size[**P, T](
+    size: float, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+) -> T:
     """Call a function that processes ``size`` bytes of content in the thread for jobs of that size."""
     worker = _SMALL_JOB_WORKER if size <= MAX_SMALL_JOB_BYTES else _WORKER
     job = functools.partial(function, *args, **kwargs)

@@ -16,7 +16,7 @@ import asyncio
 import functools
 import logging
 from collections import Counter
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 import structlog
@@ -67,7 +67,6 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.core.record_kind import RecordChange
     from rollbook_registry.storage.record_service import RecordService
 
-T = TypeVar("T")
 
 log = structlog.get_logger("rollbook.configs")
 
@@ -380,7 +379,7 @@ class ConfigWriter:
 
     # --- writing ---------------------------------------------------------------------------------------
 
-    async def _write(
+    async def _write[T](
         self, keys: Sequence[ConfigKey], plan: Callable[[], WritePlan[T]], *, publisher: Author | None = None
     ) -> T:
         """Lock the configurations, and commit the changes that ``plan`` returns.
@@ -404,7 +403,7 @@ class ConfigWriter:
             for lock in held:
                 lock.release()
 
-    async def _commit_plan(self, keys: Sequence[ConfigKey], plan: Callable[[], WritePlan[T]]) -> T:
+    async def _commit_plan[T](self, keys: Sequence[ConfigKey], plan: Callable[[], WritePlan[T]]) -> T:
         """Commit a plan, planning again whenever it conflicts with a change by another replica."""
         if self._record_service.needs_confirmation:
             # Catch up first. A stale catalog could produce an empty plan, which no precondition would catch.
@@ -438,7 +437,7 @@ class ConfigWriter:
             "conflict", f"the write to {names} repeatedly conflicted with concurrent changes; try again"
         )
 
-    async def _plan_within_limits(
+    async def _plan_within_limits[T](
         self, plan: Callable[[], WritePlan[T]]
     ) -> tuple[WritePlan[T], CatalogGrowth]:
         """Return a plan that is within the limits, and the capacity to reserve for it.
@@ -555,7 +554,7 @@ class ConfigWriter:
         log.warning("deleted_configs_removed", configs=[str(change.key.config) for change in current])
 
 
-def _name_write(number: int, step: Callable[[], T]) -> T:
+def _name_write[T](number: int, step: Callable[[], T]) -> T:
     """Run a step for one write in a batch, adding the write's index to any error."""
     try:
         return step()

@@ -8,7 +8,7 @@ import logging
 import random
 import secrets
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
@@ -87,7 +87,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.registry")
 
-T = TypeVar("T")
 
 CLEANUP_INTERVAL: Final = 5.0
 CLOCK_STEP: Final = 0.001
@@ -96,8 +95,6 @@ CLOCK_STEP: Final = 0.001
 Every instance stores the time of its last heartbeat. Timestamps within one step share a single float object,
 which saves memory.
 """
-
-_UPDATED: Final = EventReason.UPDATED  # enum lookups are slow in Python 3.11
 
 _INFO_REASONS: Final = {
     EventReason.SILENT,
@@ -261,7 +258,7 @@ class Registry:
             )
         self.catalog.overloads.record_rejection(port, now)
 
-    def apply(self, command: Callable[[Catalog, float], T], *, commit: bool = True) -> T:
+    def apply[T](self, command: Callable[[Catalog, float], T], *, commit: bool = True) -> T:
         """Run a command, dispatch its events, and journal its removals.
 
         With ``commit=False``, the removals of one event loop iteration share a journal write. Use it only if
@@ -533,7 +530,7 @@ class Registry:
         version, is_unhealthy = 0, False
         if (service := self.catalog.services.get(event.service)) is not None:
             version = service.version
-            if reason is _UPDATED and (updated := service.instances.get(event.key)) is not None:
+            if reason is EventReason.UPDATED and (updated := service.instances.get(event.key)) is not None:
                 is_unhealthy = not updated.healthy
         self.history.add_event(
             PastEvent(self._wall(), event.service, event.key, reason, version, "", "", is_unhealthy)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -58,8 +58,6 @@ _MAX_NAMES: Final = 10
 _SETTLING_ROUNDS: Final = 3
 _QUESTIONS: Final = TolerantDecoder(UsageQuestion)
 _REPORTS: Final = TolerantDecoder(UsageReport)
-
-T = TypeVar("T")
 
 
 class ServiceUsage:
@@ -263,7 +261,7 @@ class ServiceUsage:
         )
 
 
-async def _run_scan(steps: Steps[T]) -> tuple[T, float]:
+async def _run_scan[T](steps: Steps[T]) -> tuple[T, float]:
     """Run a scan in time slices. Return its result, and the pause that keeps it within `MAX_CPU_SHARE`."""
     result, cost = await run_and_measure(steps)
     return result, min(cost / MAX_CPU_SHARE, _MAX_SCAN_INTERVAL)

@@ -111,7 +111,7 @@ def _find_error_code(body: bytes, *, is_generic: bool) -> int | None:
     """Return the code of a chat service's rejection, 0 for a success, or ``None`` if there is no code."""
     try:
         fields = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(fields, dict):
         return None

@@ -218,7 +218,7 @@ async def _read_body(response: aiohttp.ClientResponse, *, is_required: bool) -> 
             return await response.content.readexactly(MAX_RESPONSE_BYTES)
     except asyncio.IncompleteReadError as end:
         return end.partial
-    except (TimeoutError, aiohttp.ClientError):
+    except TimeoutError, aiohttp.ClientError:
         if is_required and response.ok:
             raise
         return b""

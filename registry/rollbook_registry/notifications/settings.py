@@ -6,7 +6,7 @@ import base64
 import dataclasses
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, get_args
+from typing import TYPE_CHECKING, Final, NamedTuple, get_args
 from urllib.parse import urlsplit
 
 from rollbook.errors import bad_size, bad_value, missing_value
@@ -20,7 +20,6 @@ from rollbook_registry.runtime.settings_group import SettingsGroup
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 _ACTIONS_WITHOUT_ROUTE: Final = (
     "client.reconnect config.cancel config.halt config.withdraw login logout pod.remove switch.write "
@@ -122,7 +121,7 @@ class NotificationSettings(SettingsGroup):
         return _read_secret_file(path, flag, _parse_bot_secret, content)
 
 
-def _read_secret_file(path: Path | None, flag: str, parse: Callable[[str], T | None], content: str) -> T:
+def _read_secret_file[T](path: Path | None, flag: str, parse: Callable[[str], T | None], content: str) -> T:
     """Parse a file. Errors omit even its path, in case someone has passed the secret itself to the flag."""
     accepted = f"a readable file that contains {content}"
     if path is None:

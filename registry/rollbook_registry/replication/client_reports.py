@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
@@ -18,9 +18,6 @@ class Replica(Protocol):
     def ordinal(self) -> int: ...
 
 
-R = TypeVar("R")
-ReplicaT = TypeVar("ReplicaT", bound=Replica)
-
 REPLICA_TIMEOUT: Final = 0.5
 """Seconds to wait for other replicas to report their clients."""
 
@@ -32,7 +29,7 @@ class ClientReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     services: list[ClientSubscription] = []
 
 
-async def collect_reports(
+async def collect_reports[ReplicaT: Replica, R](
     replication: ReplicaT | None,
     ask_others: Callable[[ReplicaT], Awaitable[dict[int, R | None]]],
     describe_own: Callable[[], R],

@@ -192,7 +192,7 @@ class PeerConnection:
         try:
             async with asyncio.timeout(0.5):  # the peer may never send its close frame
                 await self._socket.close()
-        except (TimeoutError, OSError, RuntimeError):
+        except TimeoutError, OSError, RuntimeError:
             pass
 
 

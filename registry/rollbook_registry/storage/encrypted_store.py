@@ -268,7 +268,7 @@ class EncryptedStore(RecordStore):
     async def read_value(self, key: str) -> bytes | None:
         return self._decrypt(KeyChange(key, await self.inner.read_value(key))).value
 
-    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange], None]:
+    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange]]:
         async with contextlib.aclosing(self.inner.read_pages()) as pages:
             async for page in pages:
                 yield [self._decrypt(record) for record in page if record.key not in RESERVED_KEYS]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import structlog
 
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.records")
 
-ChangeT = TypeVar("ChangeT", bound="RecordChange")
 
 MAX_UPDATE_ATTEMPTS: Final = 10
 
@@ -287,7 +286,9 @@ class RecordService:
         if self.identity.is_pending:
             await self.identity.wait_until_handled()
 
-    async def update_record(self, absent: ChangeT, update: Callable[[ChangeT], ChangeT | None]) -> None:
+    async def update_record[ChangeT: RecordChange](
+        self, absent: ChangeT, update: Callable[[ChangeT], ChangeT | None]
+    ) -> None:
         """Read, modify, and write a record, retrying if it changes concurrently.
 
         Args:
@@ -305,7 +306,7 @@ class RecordService:
 
         await self.update_records(lambda: [absent], update_one)
 
-    async def update_records(
+    async def update_records[ChangeT: RecordChange](
         self,
         list_records: Callable[[], Sequence[ChangeT]],
         update: Callable[[Sequence[ChangeT]], Sequence[ChangeT]],

@@ -90,7 +90,7 @@ def find_mismatch(
 def decode_identity(value: bytes | None) -> StoreIdentity:
     try:
         return msgspec.json.decode(value or b"{}", type=StoreIdentity)
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return StoreIdentity()  # The registry replaces a corrupted record with the ID from its evidence.
 
 
@@ -125,9 +125,9 @@ def read_directory_evidence(data_dir: Path) -> Evidence | None:
         return msgspec.structs.replace(
             msgspec.json.decode(path.read_bytes(), type=Evidence), source=str(path)
         )
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return Evidence("", str(path))  # A corrupted file still shows that there was user data.
 
 

@@ -69,7 +69,7 @@ async def detect_tls(accepted: socket.socket) -> bool:
     while True:
         try:
             first = accepted.recv(1, socket.MSG_PEEK)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             await wait_until_readable((accepted,))
         else:
             if not first:
@@ -138,7 +138,7 @@ class SocketAcceptor:
         for _ in range(MAX_ACCEPTS_PER_EVENT):
             try:
                 accepted, address = listener.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 # Stop accepting for a moment. The listener stays readable, so the event loop would spin.

@@ -12,7 +12,7 @@ import contextlib
 import inspect
 import logging
 import secrets
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
 
 from rollbook import timeouts
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
     from rollbook.net.websocket import ClientWebSocket
     from rollbook.protocol import FrameCodec
 
-TokenSource: TypeAlias = "Callable[[], str | Awaitable[str | None] | None]"
+type TokenSource = Callable[[], str | Awaitable[str | None] | None]
 
-TlsContextSource: TypeAlias = "ssl.SSLContext | Callable[[], ssl.SSLContext] | None"
+type TlsContextSource = ssl.SSLContext | Callable[[], ssl.SSLContext] | None
 
 log = logging.getLogger("rollbook.client")
 

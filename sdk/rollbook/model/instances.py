@@ -361,7 +361,7 @@ def check_local_entry(entry: Entry, field: str = "") -> Entry:
 def _is_encodable(value: object) -> bool:
     try:
         msgspec.msgpack.encode(value)
-    except (UnicodeEncodeError, OverflowError, TypeError):
+    except UnicodeEncodeError, OverflowError, TypeError:
         return False
     return True
 

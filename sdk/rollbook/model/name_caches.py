@@ -5,19 +5,18 @@ After a mass removal, their entries would keep the memory pages of the removed i
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from rollbook.caches import bounded_cache
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-T = TypeVar("T")
 
 _cache_clearers: Final[list[Callable[[], None]]] = []
 
 
-def cache_names(maxsize: int) -> Callable[[T], T]:
+def cache_names[T](maxsize: int) -> Callable[[T], T]:
     """Return a decorator like `bounded_cache` that also registers the cache with `clear_name_caches`."""
 
     def decorate(function: T) -> T:

@@ -8,17 +8,15 @@ tries again.
 from __future__ import annotations
 
 import functools
-from typing import Any, Final, Generic, Literal, TypeVar, Union
+from typing import Any, Final, Literal, Union
 
 import msgspec
 from msgspec import inspect
 
-T = TypeVar("T")
-
 _CODECS: Final = {"msgpack": msgspec.msgpack, "json": msgspec.json}
 
 
-class TolerantDecoder(Generic[T]):
+class TolerantDecoder[T]:
     """A decoder that ignores unknown fields and extra tuple items at any depth.
 
     Data that has no unknown fields is decoded as fast as with a plain decoder.

@@ -12,15 +12,15 @@ import errno
 import socket
 import threading
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-AddressInfo: TypeAlias = "tuple[int, int, int, str, tuple[Any, ...]]"
+type AddressInfo = tuple[int, int, int, str, tuple[Any, ...]]
 """One item in the list that ``getaddrinfo`` returns."""
 
-_LookupArguments: TypeAlias = "tuple[str, int | None, int]"
+type _LookupArguments = tuple[str, int | None, int]
 
 
 class _LookupThread(threading.Thread):

@@ -13,7 +13,7 @@ import errno
 import os
 from abc import ABC, abstractmethod
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote
 
 import msgspec
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import PersistentInstance, ServiceSettings
 
-T = TypeVar("T")
 
 MAX_PAGE_SIZE: Final = 1000
 """The largest page of services or configurations that the registry returns."""
@@ -118,14 +117,14 @@ class HttpClient(ABC):
             self._check_status(response)
         return response
 
-    def decode(self, response: HttpResponse, type_: type[T]) -> T:
+    def decode[T](self, response: HttpResponse, type_: type[T]) -> T:
         """Decode a JSON body, ignoring unknown fields. An empty body is treated as ``null``."""
         try:
             return TolerantDecoder(type_, "json").decode(response.body or b"null")
         except msgspec.DecodeError:
             raise self._make_decode_error(response) from None
 
-    async def get(self, path: str, type_: type[T], query: Mapping[str, str] | None = None) -> T:
+    async def get[T](self, path: str, type_: type[T], query: Mapping[str, str] | None = None) -> T:
         return self.decode(await self.send("GET", path, query=query), type_)
 
     async def write(

@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import re
-import sys
 import tomllib
 from typing import TYPE_CHECKING, Any, Final
 
@@ -41,7 +40,6 @@ _TOKEN: Final = re.compile(
     r"(?P<equals>[ \t]*+=)?"
 )
 """Matches a comment, a multiline string, a bracket, or a word, which is a dotted key or a scalar."""
-_LANGUAGE: Final = "TOML" if sys.version_info >= (3, 15) else "TOML 1.0 (TOML 1.1 requires Python 3.15)"
 """The language that ``tomllib`` reads, as named in syntax errors."""
 _ERROR_POSITION: Final = re.compile(r"\(at line (\d+), column (\d+)\)$")
 
@@ -106,7 +104,7 @@ def _convert_error(text: str, message: str) -> ContentError:
         return make_syntax_error(text, key.start(), "TOML", describe_duplicate(key["word"].strip("\"'")))
     if FALSE_SPACE.match(text, offset):
         return make_syntax_error(text, offset, "TOML")
-    return make_syntax_error(text, offset, _LANGUAGE)
+    return make_syntax_error(text, offset, "TOML")
 
 
 def _find_last_key(text: str, end: int) -> re.Match[str] | None:

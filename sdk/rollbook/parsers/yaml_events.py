@@ -96,7 +96,7 @@ def _mask_anchors(text: str) -> str:
     # syntax error stays masked, so that the parser stops at the same error as the scanner.
     source = list(masked)
     for token, _ in scan_tokens(masked):
-        if isinstance(token, yaml.ScalarToken):
+        if isinstance(token, yaml.ScalarToken) and token.start_mark and token.end_mark:
             span = slice(token.start_mark.index, token.end_mark.index)
             source[span] = text[span]
     return "".join(source)

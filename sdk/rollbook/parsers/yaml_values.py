@@ -101,7 +101,7 @@ def _construct_scalar(text: str, node: Any) -> Any:
         return node.value
     try:
         return _CONSTRUCTOR.yaml_constructors[node.tag](_CONSTRUCTOR, node)
-    except (ValueError, ArithmeticError, LookupError, AttributeError, yaml.YAMLError):
+    except ValueError, ArithmeticError, LookupError, AttributeError, yaml.YAMLError:
         if _resolve(node.value) == node.tag:
             return node.value
     raise make_yaml_error(text, node, _INVALID_VALUE)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import (
     bad_value,
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
 
-N = TypeVar("N", bool, int, float)
 
 DEFAULT_SERVICES_PER_PAGE: Final = 100
 MAX_SERVICES_PER_PAGE: Final = 1000
@@ -140,7 +139,7 @@ def parse_page_parameter(query: dict[str, str], name: str, *, default: int, maxi
     return default if number is None else number
 
 
-def _parse_parameter(
+def _parse_parameter[N: (bool, int, float)](
     query: dict[str, str],
     name: str,
     parse: Callable[[str], N],

@@ -96,7 +96,7 @@ def decode_copy(data: bytes) -> tuple[ConfigRef, ConfigVersion]:
     """
     try:
         copy = _decode_body(ENVELOPE.unwrap(data))
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         detail = "the checksum is valid, but the content cannot be decoded"
         raise UnusableFileError(FileFault.DAMAGED, detail) from None
     return copy.ref, ConfigVersion(

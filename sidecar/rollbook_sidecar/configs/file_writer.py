@@ -291,7 +291,7 @@ class ConfigDirectory:
         try:
             record = (self.state_path / self._find_present() / SOURCES_FILE).read_bytes()
             return msgspec.json.decode(record, type=dict[str, str])
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return None
 
     def _remove_old_generations(self) -> None:

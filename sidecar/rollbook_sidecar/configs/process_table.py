@@ -83,7 +83,7 @@ class ProcessTable:
                 is_fork=bool(int(fields[_FLAGS_FIELD]) & _FORKED_WITHOUT_EXEC),
                 children=children,
             )
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return None
 
 

@@ -308,7 +308,7 @@ def _read_pid_file(path: Path) -> tuple[int, float]:
     try:
         pid = int(path.read_text().split()[0])
         written_at = path.stat().st_mtime - time.time() + get_uptime()
-    except (FileNotFoundError, IndexError):
+    except FileNotFoundError, IndexError:
         raise NotReadyError(
             f"{path} is missing or empty; start the application, or correct the path", patience=STARTUP_TIME
         ) from None

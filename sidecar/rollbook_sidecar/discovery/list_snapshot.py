@@ -5,7 +5,7 @@ A snapshot's instances never change, so it can memoize its JSON encoding, which 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -30,9 +30,6 @@ proportional in size to the list itself, and their filters still count toward th
 """
 
 _REFERENCES_BYTES: Final = 16  # per instance, which can be in both the eligible and the matching tuple
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 class InstanceCandidates(NamedTuple):
@@ -94,7 +91,7 @@ class ListSnapshot:
             )
         return candidates
 
-    def cache_variant(
+    def cache_variant[K, V](
         self, entries: dict[K, V], key: K, value: V, *, instance_filter: InstanceFilter, size: int
     ) -> None:
         """Store a variant of ``size`` bytes in ``entries``, and count it toward the shared memory limit."""

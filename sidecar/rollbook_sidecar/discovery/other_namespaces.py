@@ -38,7 +38,7 @@ async def find_namespaces(client: Client, service: ServiceKey) -> list[str]:
     try:
         async with asyncio.timeout(SEARCH_TIMEOUT):
             done = await client._find_services({service._replace(namespace=WILDCARD)})  # noqa: SLF001  # internal to Rollbook
-    except (Problem, TimeoutError):
+    except Problem, TimeoutError:
         return []
     found = [namespace for namespace, *name in done.services if name == [service.group, service.name]]
     # A service that exists here is merely down, and calling another environment would be the wrong remedy.

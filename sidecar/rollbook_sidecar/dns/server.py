@@ -112,7 +112,7 @@ class DnsServer:
                         await task
                     await self._pacer.pause_if_due()
                     await writer.drain()
-        except (OSError, EOFError):
+        except OSError, EOFError:
             pass
         finally:
             self._connections.pop(writer, None)

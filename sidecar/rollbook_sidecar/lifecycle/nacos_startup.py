@@ -48,7 +48,7 @@ class NacosStartup:
             return
         try:
             self._state = msgspec.json.decode(self._path.read_bytes(), type=_State)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             self._save_state()
         else:
             # The application could not connect while the sidecar was down. Exclude the current second, so

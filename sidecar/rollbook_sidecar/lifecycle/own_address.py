@@ -13,7 +13,7 @@ import ipaddress
 import os
 import socket
 import sys
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.sidecar")
 
-IpAddress: TypeAlias = "ipaddress.IPv4Address | ipaddress.IPv6Address"
+type IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 ADDRESS_RETRY_INTERVAL: Final = 5.0
 

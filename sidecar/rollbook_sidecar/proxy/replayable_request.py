@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from rollbook.errors import bad_value
 from rollbook.filters import NO_FILTER, InstanceFilter
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
     from rollbook_sidecar.transport.aiohttp_server import SidecarAiohttpConnection
 
-T = TypeVar("T")
 
 MAX_REPLAY_BYTES: Final = 64 * 1024
 """Maximum body size to buffer. A request with a larger body cannot be retried once it has been sent."""
@@ -205,7 +204,7 @@ def format_authority(instance: Instance) -> str:
     return f"{format_url_host(strip_zone(instance.ip))}:{instance.port}"
 
 
-def _parse_header(header_values: dict[bytes, bytes], name: bytes, parse: Callable[[str], T]) -> T | None:
+def _parse_header[T](header_values: dict[bytes, bytes], name: bytes, parse: Callable[[str], T]) -> T | None:
     value = header_values.get(name)
     if value is None:
         return None

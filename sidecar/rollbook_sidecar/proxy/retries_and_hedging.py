@@ -15,7 +15,7 @@ import asyncio
 import functools
 import math
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from aiohttp import web
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
     from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
     from rollbook_sidecar.settings import SidecarSettings
 
-T = TypeVar("T")
 
 UNAVAILABLE_STATUSES: Final = frozenset({502, 503, 504})
 """Response statuses that cause a retry on another instance."""
@@ -80,7 +79,7 @@ class FailedAttempt(NamedTuple):
     failure: UpstreamError
 
 
-AttemptResult: TypeAlias = UpstreamResponse | FailedAttempt
+type AttemptResult = UpstreamResponse | FailedAttempt
 
 
 class ProxyHandler:
@@ -341,7 +340,7 @@ class ProxyHandler:
         return upstream
 
 
-async def run_hedged(
+async def run_hedged[T](
     first: Coroutine[Any, Any, T],
     start_next: Callable[[], Coroutine[Any, Any, T] | None],
     *,

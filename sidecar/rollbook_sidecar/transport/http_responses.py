@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 import structlog
@@ -19,7 +19,7 @@ JSON_HEADER: Final = "Content-Type: application/json\r\n"
 
 _RETRY_AFTER_STATUSES: Final = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 
-PendingResponse: TypeAlias = "SidecarResponse | Awaitable[SidecarResponse]"
+type PendingResponse = SidecarResponse | Awaitable[SidecarResponse]
 
 
 class SidecarResponse(NamedTuple):

@@ -52,7 +52,7 @@ class Record:
         try:
             pid, started, boot, recipe = path.read_text().split()
             return cls(int(pid), int(started), boot, recipe)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def running(self) -> bool:

@@ -199,7 +199,7 @@ class Buildah:
             try:
                 with tarfile.open(fileobj=process.stdout, mode="r|") as whole:
                     _repack(whole, output, name, known)
-            except (tarfile.TarError, OSError, KeyError):
+            except tarfile.TarError, OSError, KeyError:
                 process.kill()
                 raise
             if process.wait():

@@ -46,7 +46,7 @@ class Claims:
     def _read(self) -> dict[str, Any]:
         try:
             data = json.loads(self.path.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
         # Claims from an earlier boot are stale, because a reboot reverts the changes.
         return data if isinstance(data, dict) and data.get("boot") == boot_id() else {}

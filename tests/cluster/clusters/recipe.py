@@ -409,6 +409,7 @@ class Recipe:
         )
 
     def _make_base_image(self) -> None:
+        _require("micromamba", MICROMAMBA_ADVICE)
         context = self._temporary / "context"
         context.mkdir()
         script = [

@@ -750,7 +750,7 @@ def _get(url: str, tls: ssl.SSLContext | None = None) -> bytes | None:
         connection.request("GET", parts.path)
         answer = connection.getresponse()
         return answer.read() if answer.status == http.HTTPStatus.OK else None
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None
     finally:
         connection.close()

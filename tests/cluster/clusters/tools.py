@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from clusters.api import ClusterError, UnsupportedError
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
     from clusters.api import Cluster
 
-_T = TypeVar("_T")
 
 SYSTEM_PATH = "/usr/local/sbin:/usr/sbin:/sbin"
 """System directories that may be missing from a regular user's PATH."""
@@ -107,7 +106,7 @@ def _text(output: bytes | str | None) -> str:
     return output.decode(errors="replace") if isinstance(output, bytes) else output or ""
 
 
-def until(check: Callable[[], _T], timeout: float, what: str, *, interval: float = 0.1) -> _T:
+def until[T](check: Callable[[], T], timeout: float, what: str, *, interval: float = 0.1) -> T:
     """Call `check` until it returns a truthy value, and return that value.
 
     Raises:

@@ -157,7 +157,7 @@ class Writers:
                     self.acknowledged[replica.ordinal] += 1
         except aiohttp.ClientConnectorError:
             return
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             pass
         finally:
             self._progress.set()

@@ -266,7 +266,7 @@ class Clients:
                 text = await response.text()
         except aiohttp.ClientConnectorError:
             op.outcome = "failed"
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             op.outcome = "unknown"
         else:
             op.status, op.outcome = response.status, "ok"

@@ -343,7 +343,7 @@ class OperatorPublisher(Publisher):
             return
         try:
             process.node.call(self.name, self._report_ended_pods, ready=False)
-        except (Unreachable, Problem):
+        except Unreachable, Problem:
             return
         self.notified_boots.add(process.boot)
         self.world.note(self.name, "has told", process.boot)
@@ -372,7 +372,7 @@ class OperatorPublisher(Publisher):
                     ),
                     ready=False,
                 )
-            except (Unreachable, Problem):
+            except Unreachable, Problem:
                 return
 
     def register(self, process, now: float) -> None:

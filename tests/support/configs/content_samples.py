@@ -9,7 +9,6 @@ import sys
 from rollbook.model.limits import MAX_CONFIG_BYTES
 
 # Newer versions of ``json`` point to a trailing comma, and older versions to the bracket after it.
-_TRAILING_COMMA = "line 1, column 11" if sys.version_info >= (3, 13) else "line 2, column 1"
 
 SPRING = """\
 defaults: &defaults
@@ -65,7 +64,7 @@ EVERYDAY = [
     ("duplicate.json", '{"a": 1,\n "\\u0061": 2}', ['line 2, column 2: duplicate key "a"']),
     ("indent.json", '{\n\u00a0"a": 1}', [f"line 2, column 1: invalid JSON: {NO_BREAK}"]),
     ("nan.json", '{"a": NaN}', ["line 1, column 7: invalid JSON"]),
-    ("comma.json", '["hunter2",\n]', [f"{_TRAILING_COMMA}: invalid JSON"]),
+    ("comma.json", '["hunter2",\n]', ["line 1, column 11: invalid JSON"]),
     ("valid.toml", "\ufeff[a.b]\r\nc.d = [1, {e = 'f'}] # g\r\n[[h]]\r\n[[h]]\r\n", []),
     ("duplicate.toml", "a = 1\na = 'hunter2'\n", ['line 2, column 1: invalid TOML: duplicate key "a"']),
     ("indent.toml", "[a]\n\u00a0b = 1\n", [f"line 2, column 1: invalid TOML: {NO_BREAK}"]),

@@ -44,7 +44,7 @@ class Key:
         }
         for claim in drop:
             del claims[claim]
-        return jwt.encode(claims, self.private, algorithm=algorithm, headers={"kid": kid or self.kid})
+        return jwt.encode(claims, jwt.Key.load(self.private, algorithm), headers={"kid": kid or self.kid})
 
 
 class ApiServer:

@@ -210,7 +210,9 @@ class FakeConfigs:
         wildcards = str.maketrans({"_": "?"} if query.get("search") == "blur" else {})
         patterns = [part.translate(wildcards) or "*" for part in wanted]
         return [
-            self._describe_config(key) for key in self.configs if all(map(fnmatch.fnmatchcase, key, patterns))
+            self._describe_config(key)
+            for key in self.configs
+            if all(map(fnmatch.fnmatchcase, key, patterns, strict=False))
         ]
 
     def _describe_config(self, key):

@@ -151,7 +151,7 @@ class BlockingClient:
         def call():
             try:
                 return function(*arguments)
-            except (ConnectionError, ssl.SSLError):
+            except ConnectionError, ssl.SSLError:
                 return None
 
         return await asyncio.to_thread(call)

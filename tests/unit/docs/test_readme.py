@@ -123,7 +123,7 @@ def test_the_readme_stays_short(readme):
 @in_both_languages
 def test_the_supported_versions_are_current(readme):
     pythons = re.findall(r'Python :: (3\.\d+)"', (ROOT / "pyproject.toml").read_text())
-    assert re.search(rf"Python {pythons[0]} \w+ {pythons[-1]}", readme)
+    assert re.findall(r"Python (3\.\d+)", readme)[:1] == pythons
     kubernetes = re.search(r'kubeVersion: ">=(\d+\.\d+)', (CHART / "Chart.yaml").read_text())[1]
     assert f"Kubernetes {kubernetes} " in readme
 

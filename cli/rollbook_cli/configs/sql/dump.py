@@ -180,9 +180,9 @@ def _run_script(file: BinaryIO) -> Script:
         reason = f"{error}"
     except UnicodeError:
         reason = "a string is not valid UTF-8; convert the file to UTF-8"
-    except (EOFError, zlib.error, gzip.BadGzipFile):
+    except EOFError, zlib.error, gzip.BadGzipFile:
         reason = "the gzip file is truncated or corrupt"
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         reason = "the statement is nested too deeply or has an invalid value"
     else:
         return script

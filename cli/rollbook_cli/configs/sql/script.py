@@ -245,7 +245,7 @@ def _parse(text: str) -> exp.Expr:
         tokens = MySQL().tokenize(text)
         # The node limit stops the parser from backtracking exponentially on some nested constructs.
         (statement,) = MySQL().parser(max_nodes=100 + 3 * len(tokens)).parse(tokens, text)
-    except (SqlglotError, ValueError):
+    except SqlglotError, ValueError:
         statement = None
     if statement is None:
         raise ScriptError("the statement is incomplete, or its syntax is invalid or not supported")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from types import EllipsisType
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from rollbook_cli.configs.sql.statements import NAME, ScriptError, unquote
 
-Value: TypeAlias = bytes | int | EllipsisType | None
+type Value = bytes | int | EllipsisType | None
 """An ellipsis represents an unknown value, such as the result of ``NOW()``. Using it is an error."""
-Row: TypeAlias = dict[str, Value]
+type Row = dict[str, Value]
 
 KEYS: Final = {
     "config_info": ("id", "data_id", "group_id", "tenant_id"),

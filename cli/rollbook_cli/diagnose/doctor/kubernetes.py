@@ -249,7 +249,7 @@ def check_webhook_certificate(configuration: dict[str, Any], now: dt.datetime) -
                 base64.b64decode(webhook["clientConfig"]["caBundle"])
             )
         )
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         return (
             "warning",
             subject,

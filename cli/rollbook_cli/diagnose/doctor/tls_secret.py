@@ -53,7 +53,7 @@ def _find_certificate_fault(chain: bytes, key: bytes, host: str, now: float) -> 
         certificate = x509.load_pem_x509_certificate(chain)
         validity = read_validity_period(chain)
         public_key = load_pem_private_key(key, password=None).public_key()
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return "cannot be loaded: tls.crt and tls.key must be complete, unencrypted PEM files"
     if public_key != certificate.public_key():
         return "does not match tls.key"

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
@@ -33,12 +33,8 @@ if TYPE_CHECKING:
     from rollbook_operator.custom_resources.core.conditions import RecordOwner
 
 
-K = TypeVar("K")
-V = TypeVar("V")
-
-
 @dataclasses.dataclass
-class ResourceClaims(Generic[K, V]):
+class ResourceClaims[K, V]:
     """The records that the resources of one kind claim.
 
     Attributes:
@@ -56,7 +52,7 @@ class ResourceClaims(Generic[K, V]):
     invalid: dict[ResourceName, Problem] = dataclasses.field(default_factory=dict)
 
 
-def resolve_claims(
+def resolve_claims[K, V](
     resources: Iterable[CustomResource],
     parse_spec: Callable[[CustomResource, str], tuple[K, V]],
     forbidden: Mapping[ResourceGeneration, Problem] = MappingProxyType({}),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import ipaddress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook import balance
 from rollbook.model import identifiers
@@ -36,7 +36,7 @@ class SliceShape(NamedTuple):
     ports: tuple[tuple[str, int, str, str], ...]
 
 
-EndpointGroups: TypeAlias = dict[SliceShape, dict[str, dict[str, Any]]]
+type EndpointGroups = dict[SliceShape, dict[str, dict[str, Any]]]
 
 
 def format_examples(names: Collection[str]) -> str:

@@ -8,7 +8,7 @@ its own, so an operator restart causes no writes.
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook_operator.core.resource_kinds import ResourceName
 from rollbook_operator.endpoint_slices.core.endpoints import SliceShape
@@ -29,7 +29,7 @@ SOURCE_ANNOTATION: Final = "status.rollbook.io/source"
 MAX_ENDPOINTS: Final = 100
 """Endpoints per slice, as in Kubernetes' own controller. The API server accepts up to 1,000."""
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 
 class SliceWrite(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import abc
 import codecs
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
 
-T = TypeVar("T")
 
 _FIELD_LIMITS: Final = {
     "metadata": METADATA_LIMIT,
@@ -79,7 +78,7 @@ class ApiRequest(abc.ABC):
                 raise request_too_large(rule, problem.accepted) from None
             raise
 
-    async def read_json(self, type_: type[T]) -> T:
+    async def read_json[T](self, type_: type[T]) -> T:
         return decode_json_body(await self.read_limited(MAX_BODY_BYTES, describe_limits(type_)), type_)
 
 
@@ -97,7 +96,7 @@ def make_large_body_error(limit: int) -> Problem:
     )
 
 
-def decode_json_body(data: bytes, type_: type[T]) -> T:
+def decode_json_body[T](data: bytes, type_: type[T]) -> T:
     if not data:
         raise Problem("bad_value", "the request body is empty", field="body", accepted="a JSON object")
     try:
@@ -105,7 +104,7 @@ def decode_json_body(data: bytes, type_: type[T]) -> T:
         return msgspec.json.decode(data.removeprefix(codecs.BOM_UTF8), type=type_)
     except (msgspec.ValidationError, msgspec.DecodeError) as error:
         raise problem_from_validation(error, type_) from None
-    except (UnicodeDecodeError, RecursionError):
+    except UnicodeDecodeError, RecursionError:
         raise Problem(
             "bad_value",
             "the request body is not valid UTF-8 or is nested too deeply",

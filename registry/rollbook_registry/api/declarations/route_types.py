@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from aiohttp import web
 
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from rollbook_registry.api.declarations.api_request import ApiRequest
     from rollbook_registry.auth.core.identity import ClientIdentity
 
-T = TypeVar("T")
 
 JSON: Final = "application/json"
 TEXT: Final = "text/plain"
@@ -33,7 +32,7 @@ _MAX_COPIED_BODY: Final = 16 * 1024
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class RouteParameter(Generic[T]):
+class RouteParameter[T]:
     """A path or query parameter.
 
     Attributes:
@@ -61,7 +60,7 @@ class ParameterValues:
     def __init__(self, values: dict[RouteParameter[Any], Any]) -> None:
         self._by_parameter = values
 
-    def __getitem__(self, parameter: RouteParameter[T]) -> T:
+    def __getitem__[T](self, parameter: RouteParameter[T]) -> T:
         value: T = self._by_parameter.get(parameter, parameter.default)
         return value
 

@@ -14,7 +14,7 @@ import functools
 import json
 import math
 import re
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 import msgspec
 from msgspec import inspect
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from rollbook_common.program.pausable_computations import Steps
 
-T = TypeVar("T")
 
 MAX_COERCED_VALUES: Final = 10_000
 """Maximum number of values that :func:`decode_lenient_json` converts. Each takes a few microseconds."""
@@ -55,7 +54,7 @@ class _NumberText(str):
     __slots__ = ()
 
 
-def decode_lenient_json(data: str | bytes, type_: type[T]) -> T:
+def decode_lenient_json[T](data: str | bytes, type_: type[T]) -> T:
     """Decode JSON into ``type_``, coercing values as needed. As in Jackson, trailing data is ignored.
 
     Raises:
@@ -65,7 +64,7 @@ def decode_lenient_json(data: str | bytes, type_: type[T]) -> T:
         # Almost every message is small and well typed, and a generator would slow that case down.
         try:
             return msgspec.json.decode(data, type=type_)
-        except (msgspec.DecodeError, UnicodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeError, RecursionError:
             pass
     steps = decode_in_steps(data, type_)
     try:
@@ -77,7 +76,7 @@ def decode_lenient_json(data: str | bytes, type_: type[T]) -> T:
     raise Problem("bad_value", f"too many values: must be {accepted}", field="body", accepted=accepted)
 
 
-def decode_in_steps(data: str | bytes, type_: type[T], *, max_values: int = MAX_JSON_VALUES) -> Steps[T]:
+def decode_in_steps[T](data: str | bytes, type_: type[T], *, max_values: int = MAX_JSON_VALUES) -> Steps[T]:
     """Decode like :func:`decode_lenient_json`, but in steps and therefore without `MAX_COERCED_VALUES`."""
     if len(data) > MAX_UNCHECKED_BYTES:
         yield from check_json_size(
@@ -85,7 +84,7 @@ def decode_in_steps(data: str | bytes, type_: type[T], *, max_values: int = MAX_
         )
     try:
         return msgspec.json.decode(data, type=type_)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         pass
     yield
     # The most common mismatch is a number sent as a string, which msgspec can coerce quickly.

@@ -121,7 +121,7 @@ class NacosUdpCodec:
             return None
         try:
             ack = _decode_ack_packet(data)
-        except (msgspec.DecodeError, UnicodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeError, RecursionError:
             return None
         token = ack.last_ref_time
         if ack.type != "push-ack":

@@ -163,10 +163,11 @@ class FastPath:
             path = pattern.fullmatch(method_and_path)
             if path is None or route.make_fast_path_handler is None:
                 continue
-            pairs = [tuple(pair.split("=")) for pair in query.split("&")] if query else []
+            parts = query.split("&") if query else []
             # Query parsers disagree about anything other than name=value pairs, so leave it to aiohttp.
-            if any(len(pair) != 2 for pair in pairs):  # noqa: PLR2004  # name and value
+            if any(part.count("=") != 1 for part in parts):
                 return None
+            pairs = [part.partition("=")[::2] for part in parts]
             try:
                 values = route.parse_parameters(path.groupdict(), pairs)
             except Problem:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from itertools import accumulate, chain
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -44,9 +44,6 @@ MAX_CACHED_LARGE_BYTES: Final = 16 * 1024 * 1024
 """Maximum size of a cached list. Larger lists are encoded incrementally for each response."""
 
 
-Query = TypeVar("Query")
-
-
 class _CachedLists(msgspec.Struct, gc=False):
     version: int
     is_synced: bool
@@ -55,7 +52,7 @@ class _CachedLists(msgspec.Struct, gc=False):
     size: int = 0
 
 
-class EncodedListCache(Generic[Query]):
+class EncodedListCache[Query]:
     """A cache of encoded instance lists, limited to ``--max-list-cache`` bytes.
 
     When the cache is full, it evicts all lists of the service that was least recently encoded.

@@ -11,7 +11,9 @@ from rollbook_registry.auth.core.user_records import SIGNING_KEYS, USERS
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook_registry.storage.core.record_kind import KeyT, RecordChange, RecordKind, RecordT
+    import msgspec
+
+    from rollbook_registry.storage.core.record_kind import RecordChange, RecordKind
 
 
 class AuthRecords:
@@ -24,7 +26,9 @@ class AuthRecords:
         self.logouts = self._add_kind(LOGOUTS)
         self.roles = self._add_kind(ROLES)
 
-    def _add_kind(self, kind: RecordKind[KeyT, RecordT]) -> dict[KeyT, RecordT]:
+    def _add_kind[KeyT, RecordT: msgspec.Struct](
+        self, kind: RecordKind[KeyT, RecordT]
+    ) -> dict[KeyT, RecordT]:
         return self._by_change_type.setdefault(kind.change, {})
 
     def apply_changes(self, changes: Sequence[RecordChange]) -> None:

@@ -7,7 +7,7 @@ therefore compiled once, and cached until a role or user changes.
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 import msgspec
 
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.settings import AuthSettings
     from rollbook_registry.storage.core.record_kind import RecordChange
 
-Key = TypeVar("Key", bound=tuple[str, str, str])
 
 POD_DEFAULTS_ROLE: Final = "pods"
 """The name of the role that replaces the default read access of pods.
@@ -205,7 +204,7 @@ class _RoleIndex:
         return sorted(found)
 
 
-class RoleBasedAccess(Generic[Key]):
+class RoleBasedAccess[Key: tuple[str, str, str]]:
     """Evaluates access to one type of resource, based on roles and defaults.
 
     Attributes:

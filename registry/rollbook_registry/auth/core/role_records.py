@@ -11,7 +11,7 @@ their own field. ``propose`` access is stored as ``read`` with a flag.
 from __future__ import annotations
 
 import re
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -117,9 +117,6 @@ class ServiceGrant(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_def
     resource: str = ""
 
 
-AnyGrant = TypeVar("AnyGrant", bound=Grant | ServiceGrant)
-
-
 class RoleRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """A role, which gives a set of clients access to configurations and services.
 
@@ -158,7 +155,7 @@ def is_built_in(name: str, role: RoleRecord | None) -> bool:
     )
 
 
-def strip_resource(grant: AnyGrant) -> AnyGrant:
+def strip_resource[AnyGrant: Grant | ServiceGrant](grant: AnyGrant) -> AnyGrant:
     return msgspec.structs.replace(grant, resource="")
 
 
@@ -179,7 +176,7 @@ def check_service_account(value: str, field: str) -> str:
     return value
 
 
-def check_grant(grant: AnyGrant, prefix: str = "") -> AnyGrant:
+def check_grant[AnyGrant: Grant | ServiceGrant](grant: AnyGrant, prefix: str = "") -> AnyGrant:
     for name, (pattern, max_length) in _GRANT_FIELDS.items():
         value = getattr(grant, name, WILDCARD)
         if len(value) > max_length or not pattern.fullmatch(value):

@@ -10,7 +10,7 @@ import asyncio
 import base64
 import contextlib
 import hashlib
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 import aiohttp
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.logins")
 
-T = TypeVar("T")
 
 TIMEOUT: Final = 10.0
 """The total time limit, in seconds, for the requests that start a login or finish it."""
@@ -228,7 +227,7 @@ class OidcProvider:
             raise _make_provider_error(f"it did not respond within {TIMEOUT:g} s") from None
 
 
-async def _fetch(http: aiohttp.ClientSession, url: str, model: type[T], **options: Any) -> T:
+async def _fetch[T](http: aiohttp.ClientSession, url: str, model: type[T], **options: Any) -> T:
     method = "POST" if "data" in options else "GET"
     body = bytearray()
     try:

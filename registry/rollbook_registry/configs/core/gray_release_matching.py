@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from rollbook.model.configs import BETA, CLIENT_ID, NEW_PODS, POD_ID_PREFIX, PROCESS_ID_PREFIX
 
@@ -62,10 +62,9 @@ class _Release(Protocol):
     def record(self) -> ConfigRecord: ...
 
 
-ReleaseT = TypeVar("ReleaseT", bound=_Release)
-
-
-def select_gray_release(releases: Iterable[ReleaseT], client: ConfigClient) -> ReleaseT | None:
+def select_gray_release[ReleaseT: _Release](
+    releases: Iterable[ReleaseT], client: ConfigClient
+) -> ReleaseT | None:
     """Return the release that the client receives, or ``None`` if no release matches it."""
     for_new_pods = None
     for release in sorted(releases, key=_rank):
@@ -91,7 +90,7 @@ def read_start_time(uptime: str, now: float) -> float:
     return now - float(uptime) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", uptime) else 0.0
 
 
-def sort_by_precedence(releases: Iterable[ReleaseT]) -> list[ReleaseT]:
+def sort_by_precedence[ReleaseT: _Release](releases: Iterable[ReleaseT]) -> list[ReleaseT]:
     return sorted(releases, key=_rank)
 
 

@@ -96,7 +96,7 @@ def _scan_simple_yaml(text: str) -> list[tuple[str, int, int, int]]:
                 if kind is yaml.MappingStartEvent or kind is yaml.SequenceStartEvent:
                     opened.append((parent if name is None else name, kind is yaml.MappingStartEvent))
                 name = None
-    except (ContentError, ValueError, yaml.YAMLError):
+    except ContentError, ValueError, yaml.YAMLError:
         return []
     return keys
 

@@ -288,8 +288,9 @@ def make_history_record(
     """Build the history entry for a replaced version, as a diff against the ``newer`` content."""
     prefix = _count_common_prefix(content, newer)
     suffix = _count_common_suffix(content, newer, min(len(content), len(newer)) - prefix)
+    fields: dict[str, Any] = msgspec.structs.asdict(record) | {"rollout": None}
     return HistoryRecord(
-        **msgspec.structs.asdict(record) | {"rollout": None},
+        **fields,
         replaced_at=replaced_at,
         prefix=prefix,
         suffix=suffix,

@@ -7,7 +7,7 @@ change.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -50,10 +50,8 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.write_preconditions import Condition
     from rollbook_registry.storage.core.record_kind import RecordChange
 
-T = TypeVar("T")
 
-
-class WritePlan(NamedTuple, Generic[T]):
+class WritePlan[T](NamedTuple):
     """The changes to commit, and the result to return to the caller afterward."""
 
     changes: list[RecordChange]

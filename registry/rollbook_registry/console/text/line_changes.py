@@ -46,7 +46,9 @@ def find_changes(old: str, new: str) -> tuple[list[Span], list[Span]]:
 
 def mark_values(old: str | None, new: str | None) -> Sequence[str | None]:
     """Mark the parts in which two values differ."""
-    return list(map(mark_spans, (old, new), find_changes(old, new))) if old and new else (old, new)
+    return (
+        list(map(mark_spans, (old, new), find_changes(old, new), strict=False)) if old and new else (old, new)
+    )
 
 
 def _trim(old: str, new: str, old_at: int, new_at: int) -> tuple[Span, Span]:

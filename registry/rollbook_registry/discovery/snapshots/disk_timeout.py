@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import threading
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 DISK_TIMEOUT: Final = 0.5
 """Maximum seconds that a request waits for an unresponsive disk."""
 
-DiskOperation: TypeAlias = "Callable[[], None]"
+type DiskOperation = Callable[[], None]
 
 
 class _Job:

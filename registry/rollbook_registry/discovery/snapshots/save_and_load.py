@@ -15,7 +15,7 @@ import asyncio
 import functools
 from concurrent.futures import ThreadPoolExecutor
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.registry")
 
-T = TypeVar("T")
 SNAPSHOT: Final = "snapshot"
 JOURNAL: Final = "journal"
 
@@ -329,7 +328,7 @@ class SnapshotManager:
         self._generation = generation
         self._journal = self._disk.new_journal(generation, MAX_JOURNALS - self._previous_journal_bytes)
 
-    async def _run_in_disk_thread(self, function: Callable[[], T]) -> T:
+    async def _run_in_disk_thread[T](self, function: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._worker, function)
 
     # --- failures --------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ A draining sidecar uses a barrier to learn when all callers have seen that its p
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook.patterns import Pattern
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
-
-S = TypeVar("S")
 
 
 class BarrierHold:
@@ -34,7 +32,7 @@ class BarrierHold:
         return key in self._services or any(pattern.matches(key) for pattern in self._patterns)
 
 
-class _Barrier(Generic[S]):
+class _Barrier[S]:
     __slots__ = ("on_acknowledged", "waiting")
 
     def __init__(self, waiting: set[S], on_acknowledged: Callable[[], None]) -> None:
@@ -42,7 +40,7 @@ class _Barrier(Generic[S]):
         self.on_acknowledged = on_acknowledged
 
 
-class VersionBarriers(Generic[S]):
+class VersionBarriers[S]:
     """The pending barriers, indexed by the subscriptions (of type ``S``) that they are waiting for."""
 
     def __init__(self) -> None:

@@ -6,7 +6,7 @@ of the general code in ``state/``, and tests compare the two.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE
 from rollbook_registry.naming.model.events import (
@@ -41,10 +41,6 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.state.instance_lists import InstanceLists
     from rollbook_registry.naming.state.lease_table import LeaseTable
 
-# Alias these members because enum lookups are slow in Python 3.11.
-_HTTP: Final = LeaseKind.HTTP
-_DEREGISTERED: Final = EventReason.DEREGISTERED
-
 
 class SingleEntryCommands:
     def __init__(
@@ -75,7 +71,7 @@ class SingleEntryCommands:
     ) -> int:
         """Create a plain HTTP client's lease with one interned entry, and return the lease's term."""
         term = max(self._ended_leases.forget_lease(id_), term) + 1
-        lease = self._leases.by_id[id_] = Lease(id_, _HTTP, self._leases.ordinal, term, 0, now)
+        lease = self._leases.by_id[id_] = Lease(id_, LeaseKind.HTTP, self._leases.ordinal, term, 0, now)
         lease.n = 1
         key, services = entry.service_key, self._services
         lease_entry = self._entries.make_lease_entry(lease, entry, ref, None, now)
@@ -95,7 +91,12 @@ class SingleEntryCommands:
     def deregister_single_entry(self, id_: LeaseId, ref: EntryRef, now: float) -> bool:
         """Remove a plain HTTP client's instance, or return ``False`` if the fast path does not apply."""
         lease = self._leases.by_id.get(id_)
-        if lease is None or lease.kind is not _HTTP or lease.origin != self._leases.ordinal or ref.owner:
+        if (
+            lease is None
+            or lease.kind is not LeaseKind.HTTP
+            or lease.origin != self._leases.ordinal
+            or ref.owner
+        ):
             return False
         lease_entry = lease.find_entry(ref)
         instance = lease_entry.listed_alone if lease_entry is not None else None
@@ -106,8 +107,8 @@ class SingleEntryCommands:
         if self._entries.awaiting_successor:
             self._entries.awaiting_successor.pop((id_, ref), None)
         self._groups.remove_merged_entry(lease_entry)
-        self._events.append(EntryEvent(key, lease_entry.ref, id_, _DEREGISTERED))
-        self._leases.remove_lease(lease, _DEREGISTERED, now, deregistered_order=lease_entry.order)
+        self._events.append(EntryEvent(key, lease_entry.ref, id_, EventReason.DEREGISTERED))
+        self._leases.remove_lease(lease, EventReason.DEREGISTERED, now, deregistered_order=lease_entry.order)
         self._instance_lists.update_service(key, (), (instance.key,), now)
         return True
 

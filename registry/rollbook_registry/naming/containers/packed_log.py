@@ -11,7 +11,7 @@ selects a buffer, which usually holds only a few kilobytes, so searching for a k
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
     from rollbook_common.program.pausable_computations import Steps
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 RECORDS_PER_BUFFER: Final = 64
 BATCH_SIZE: Final = 128
@@ -39,7 +37,7 @@ _INDEX_BYTES: Final = 3
 _encode: Final = msgspec.json.Encoder().encode
 
 
-class PackedLog(Generic[K, V]):
+class PackedLog[K, V]:
     """Keeps up to ``capacity`` records, including popped ones, and evicts the oldest first.
 
     Records contain names that clients choose, so the log also has a size limit and can keep fewer records.

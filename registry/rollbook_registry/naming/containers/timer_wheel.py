@@ -8,14 +8,11 @@ in a dictionary instead of a hierarchy of wheels.
 from __future__ import annotations
 
 import math
-from typing import Generic, TypeVar
 
 from rollbook_registry.naming.containers.staggered_index import make_staggered_index
 
-K = TypeVar("K")
 
-
-class TimerWheel(Generic[K]):
+class TimerWheel[K]:
     """Reports each key up to ``tick`` seconds after its deadline, but never early."""
 
     def __init__(self, now: float, *, tick: float) -> None:

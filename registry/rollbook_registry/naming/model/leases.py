@@ -51,8 +51,7 @@ ABSENT: Final = "untold"
 class LeaseKind(StrEnum):
     """The kind of publisher that holds a lease.
 
-    Properties of each kind are precomputed as attributes, because enum member lookups are slow in Python
-    3.11.
+    Properties of each kind are precomputed as attributes, because every heartbeat reads them.
     """
 
     SESSION = "session"

@@ -90,7 +90,7 @@ class SharedNetworks:
             try:
                 networks = self.by_namespace.setdefault(check_namespace(namespace), [])
                 networks.append(ipaddress.ip_network(network))
-            except (Problem, ValueError):
+            except Problem, ValueError:
                 raise bad_value("--shared-networks", item, accepted) from None
 
     def is_outside(self, namespace: str, ip: str) -> bool:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import Override, ServiceSettings
-    from rollbook_registry.storage.core.record_kind import KeyT, RecordKind, RecordT
+    from rollbook_registry.storage.core.record_kind import RecordKind
 
 
 class SubscriberSettings(NamedTuple):
@@ -74,10 +74,10 @@ class DurableRecords:
         self.may_have_lost_settings = False
         self._deleted_settings.clear()
 
-    def of_kind(self, kind: RecordKind[KeyT, RecordT]) -> dict[KeyT, RecordT]:
+    def of_kind[KeyT, RecordT: msgspec.Struct](self, kind: RecordKind[KeyT, RecordT]) -> dict[KeyT, RecordT]:
         return self._by_kind.setdefault(kind.name, {})
 
-    def set_record(
+    def set_record[KeyT, RecordT: msgspec.Struct](
         self, kind: RecordKind[KeyT, RecordT], key: KeyT, record: RecordT | None
     ) -> RecordT | None:
         """Store a record, or delete it if ``record`` is ``None``. Return the previous record."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -23,7 +23,6 @@ from rollbook_common.files.text_encoding import read_text
 if TYPE_CHECKING:
     from pathlib import Path
 
-T = TypeVar("T", bound=msgspec.Struct)
 NONCE_BYTES: Final = 32
 MIN_SECRET_BYTES: Final = 16
 
@@ -64,7 +63,7 @@ class HandshakeAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 encode_handshake_message: Final = msgspec.msgpack.Encoder().encode
 
 
-def decode_handshake_message(data: bytes, type_: type[T]) -> T:
+def decode_handshake_message[T: msgspec.Struct](data: bytes, type_: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(data, type=type_)
     except (msgspec.DecodeError, RecursionError) as error:

@@ -229,7 +229,7 @@ class RecordStore(ABC):
             Problem: 503 ``store_unavailable``.
         """
 
-    async def read_pages(self) -> AsyncGenerator[list[KeyChange], None]:
+    async def read_pages(self) -> AsyncGenerator[list[KeyChange]]:
         """Yield all records in key order, in pages within the limits `MAX_CHANGES` and `MAX_BATCH_BYTES`.
 
         The records come from one snapshot, which is taken when the first page is read. Reads and writes,
@@ -244,7 +244,7 @@ class RecordStore(ABC):
                 for batch in split_into_batches(page):
                     yield batch
 
-    def _read_snapshot(self) -> AsyncGenerator[list[KeyChange], None]:
+    def _read_snapshot(self) -> AsyncGenerator[list[KeyChange]]:
         raise Problem("not_supported", "this store cannot list its records")
 
     @abstractmethod

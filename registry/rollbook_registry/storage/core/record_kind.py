@@ -9,15 +9,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-KeyT = TypeVar("KeyT")
-RecordT = TypeVar("RecordT", bound=msgspec.Struct)
 
 RecordChange = tuple[Any, Any]
 """A key and its new record (``None`` for a deletion), as an instance of the kind's ``change`` type."""
@@ -38,7 +36,7 @@ class UnreadableRecordError(Exception):
         self.accepted = accepted
 
 
-def _keep_record(record: RecordT) -> RecordT:
+def _keep_record[RecordT: msgspec.Struct](record: RecordT) -> RecordT:
     return record
 
 
@@ -47,7 +45,7 @@ def _accept_any(*_: Any) -> None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class RecordKind(Generic[KeyT, RecordT]):
+class RecordKind[KeyT, RecordT: msgspec.Struct]:
     """The definition of one kind of durable record.
 
     Attributes:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import aiohttp
 import msgspec
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.registry")
 
-T = TypeVar("T")
 
 CONNECTION_KEEPALIVE: Final = 30.0
 
@@ -110,7 +109,7 @@ class EtcdClient:
         if self._session is not None:
             await self._session.close()
 
-    async def request_any_member(
+    async def request_any_member[T](
         self, path: str, body: bytes, decode: Callable[[bytes], T], *, timeout: float | None = None
     ) -> T:
         last = EtcdError(StoreOutcome.UNREACHABLE, "no etcd endpoint is configured")
@@ -121,7 +120,7 @@ class EtcdClient:
                 last = error
         raise last
 
-    async def request_member(
+    async def request_member[T](
         self,
         url: str,
         path: str,
@@ -136,7 +135,7 @@ class EtcdClient:
         self.endpoints.mark_endpoint_available(url)
         return response
 
-    async def request_maintenance(
+    async def request_maintenance[T](
         self, url: str, path: str, body: bytes, decode: Callable[[bytes], T], *, timeout: float | None = None
     ) -> T:
         """Send a request to one member without affecting which member receives reads and writes."""
@@ -234,7 +233,7 @@ class EtcdClient:
 
     # --- internals -------------------------------------------------------------------------------------
 
-    async def _request_with_login(
+    async def _request_with_login[T](
         self, url: str, path: str, body: bytes, decode: Callable[[bytes], T], max_bytes: int | None = None
     ) -> T:
         token = await self._get_or_fetch_token(url)
@@ -249,7 +248,7 @@ class EtcdClient:
         token = await self._get_or_fetch_token(url)
         return await self._request_once(url, path, body, decode, token, max_bytes)
 
-    async def _request_once(
+    async def _request_once[T](
         self,
         url: str,
         path: str,

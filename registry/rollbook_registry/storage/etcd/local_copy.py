@@ -167,9 +167,7 @@ class EtcdCopy:
             except TimeoutError:
                 self._is_stalled = True
 
-    async def write_queued_changes(
-        self, read_records: Callable[[], AsyncGenerator[list[KeyChange], None]]
-    ) -> None:
+    async def write_queued_changes(self, read_records: Callable[[], AsyncGenerator[list[KeyChange]]]) -> None:
         """Keep the file up to date. ``read_records`` provides the records for a rebuild."""
         if self._path is None:
             return
@@ -259,7 +257,7 @@ class EtcdCopy:
                 self.request_rebuild()
 
     async def _try_rebuild(
-        self, path: Path, read_records: Callable[[], AsyncGenerator[list[KeyChange], None]]
+        self, path: Path, read_records: Callable[[], AsyncGenerator[list[KeyChange]]]
     ) -> None:
         has_started = is_complete = False
         try:
@@ -286,7 +284,7 @@ class EtcdCopy:
         elif self._file is None:
             await asyncio.sleep(COPY_RETRY_INTERVAL)
 
-    async def _fill_file(self, pages: AsyncGenerator[list[KeyChange], None]) -> bool:
+    async def _fill_file(self, pages: AsyncGenerator[list[KeyChange]]) -> bool:
         self.needs_rebuild = False
         async for page in pages:
             self.queue_changes(page)

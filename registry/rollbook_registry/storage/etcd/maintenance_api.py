@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
     from rollbook_registry.storage.etcd.client import EtcdClient
 
-T = TypeVar("T")
 
 STATUS_PATH: Final = "/v3/maintenance/status"
 ALARM_PATH: Final = "/v3/maintenance/alarm"
@@ -207,7 +206,7 @@ class EtcdMaintenanceApi:
                 body = {"action": "DEACTIVATE", "memberID": str(alarm.member_id), "alarm": SPACE_ALARM}
                 await self._post(url, ALARM_PATH, body, msgspec.json.decode)
 
-    async def _post(
+    async def _post[T](
         self, url: str, path: str, body: bytes | dict[str, Any], decode: Callable[[bytes], T]
     ) -> T:
         """Send a request, and wait for a member that may be busy with a defragmentation."""

@@ -17,7 +17,7 @@ import contextlib
 import itertools
 import time
 from random import random
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 
@@ -60,7 +60,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.registry")
 
-T = TypeVar("T")
 
 MAX_WAITING_REQUESTS: Final = 4096
 
@@ -253,7 +252,7 @@ class EtcdStore(RecordStore):
         found = await self._run_counted(lambda progress: self._read_current_value(key, progress), "read")
         return found.kvs[0].value if found.kvs else None
 
-    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange], None]:
+    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange]]:
         try:
             self._check_available()
             async for page in self._watcher.open_pages().read():
@@ -345,7 +344,7 @@ class EtcdStore(RecordStore):
         synced = self._watcher.synced_records
         self._pass_to_sink(synced.set_values((key.encode(), value) for key, value in records))
 
-    async def _read_synced_records(self) -> AsyncGenerator[list[KeyChange], None]:
+    async def _read_synced_records(self) -> AsyncGenerator[list[KeyChange]]:
         """Yield the records that the sink has, for rebuilding the local copy.
 
         Records that change in the meantime are omitted, because the copy receives them from the watch. The
@@ -402,7 +401,7 @@ class EtcdStore(RecordStore):
                     raise
             await asyncio.sleep(CONFIRMATION_RETRY_DELAY)
 
-    async def _run_counted(self, operation: Callable[[WriteProgress], Awaitable[T]], action: str) -> T:
+    async def _run_counted[T](self, operation: Callable[[WriteProgress], Awaitable[T]], action: str) -> T:
         progress = WriteProgress()
         try:
             self._check_available()
@@ -463,12 +462,11 @@ class EtcdStore(RecordStore):
         if not watcher.loaded.is_set():
             raise EtcdError(StoreOutcome.NOT_LOADED, "the records have not been loaded from etcd yet")
 
-    async def _run_with_timeout(
+    async def _run_with_timeout[T](
         self, operation: Callable[[WriteProgress], Awaitable[T]], progress: WriteProgress
     ) -> T:
         self._waiting_requests += 1
         try:
-            # Avoid wait_for(): before Python 3.12, it swallows a cancellation that coincides with the result.
             async with asyncio.timeout(self._timeout):
                 return await operation(progress)
         except TimeoutError:

@@ -314,7 +314,7 @@ class SqliteDatabase:
 
     def _iter_records(
         self, connection: sqlite3.Connection, *, after: str | None
-    ) -> Generator[tuple[KeyChange, bytes], None, None]:
+    ) -> Generator[tuple[KeyChange, bytes]]:
         if after is None:
             rows = connection.execute("SELECT key, value, sum FROM records ORDER BY key")
         else:

@@ -317,7 +317,7 @@ class SocketStore(RecordStore):
             await self.close()
             raise
 
-    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange], None]:
+    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange]]:
         # Each snapshot has its own connection, and the registry releases the snapshot when it closes.
         try:
             connection = await _Connection.connect(self._file)

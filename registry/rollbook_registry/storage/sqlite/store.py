@@ -160,7 +160,7 @@ class SqliteStore(RecordStore):
         await self._run_job(job, "read")
         return job.value
 
-    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange], None]:
+    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange]]:
         snapshot = SqliteSnapshot()
         while not snapshot.is_finished:
             job = PageJob(snapshot, limit=LOAD_CHUNK_SIZE)

@@ -83,7 +83,7 @@ class EtcdClusterClient:
                 return _decode_peer_list(await response.read())
         except aiohttp.ClientConnectorError as error:
             return [] if error.os_error.errno == errno.ECONNREFUSED else None
-        except (aiohttp.ClientError, TimeoutError, msgspec.MsgspecError):
+        except aiohttp.ClientError, TimeoutError, msgspec.MsgspecError:
             return None
 
     async def list_members(self, urls: Sequence[str]) -> list[EtcdMember]:

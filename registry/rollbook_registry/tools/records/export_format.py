@@ -141,7 +141,7 @@ class ExportReader:
         try:
             text = self._stream.read(length).decode(self._encoding)
             return self._read_line_value(_parse_export_line(text))
-        except (Problem, UnicodeDecodeError):
+        except Problem, UnicodeDecodeError:
             return None
 
     def _read_lines(self) -> Iterator[tuple[str, tuple[int, int]]]:
@@ -244,7 +244,7 @@ def _make_export_line(key: str, value: bytes) -> _ExportLine:
     try:
         msgspec.json.decode(value)
         text = value.decode()
-    except (msgspec.MsgspecError, RecursionError, ValueError):
+    except msgspec.MsgspecError, RecursionError, ValueError:
         text = ""
     # Embed the value as JSON only if importing it would restore exactly the same bytes.
     if (

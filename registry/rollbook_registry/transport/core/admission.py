@@ -15,7 +15,7 @@ slow clients, and the work of all the connections that it admitted meanwhile wou
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
@@ -41,15 +41,13 @@ MAX_OPENING: Final = 100
 OPENING_TIME: Final = 1.0
 """Seconds for which a connection counts toward `MAX_OPENING`, so that silent ones cannot block the others."""
 
-T = TypeVar("T")
 
-
-class Turn(NamedTuple, Generic[T]):
+class Turn[T](NamedTuple):
     admitted: list[T]
     turned_away: list[T]
 
 
-class AdmissionQueue(Generic[T]):
+class AdmissionQueue[T]:
     """The connections that are waiting on each port, in order of arrival.
 
     Args:

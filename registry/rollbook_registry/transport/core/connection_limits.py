@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterator
@@ -72,10 +72,7 @@ class _CountedConnection:
     refused: bool
 
 
-ConnectionT = TypeVar("ConnectionT", bound="Hashable")
-
-
-class ConnectionLimiter(Generic[ConnectionT]):
+class ConnectionLimiter[ConnectionT: "Hashable"]:
     """Counts connections and tracks their timeouts.
 
     Args:

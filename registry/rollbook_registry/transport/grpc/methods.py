@@ -5,15 +5,12 @@ This module must not import the framing, which is loaded only when the first gRP
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from rollbook_common.grpc.framing import GrpcCall
-
-ConnectionT = TypeVar("ConnectionT")
-ConnectionT_contra = TypeVar("ConnectionT_contra", contravariant=True)
 
 
 class StreamHandler(Protocol):
@@ -28,17 +25,17 @@ class StreamHandler(Protocol):
         """Called when the call ends. ``reason`` explains a failure, and is empty if the client ended it."""
 
 
-class UnaryHandler(Protocol[ConnectionT_contra]):
+class UnaryHandler[ConnectionT](Protocol):
     """The server side of a unary method."""
 
-    def respond_immediately(self, transport: ConnectionT_contra, call: GrpcCall, data: bytes) -> bytes | None:
+    def respond_immediately(self, transport: ConnectionT, call: GrpcCall, data: bytes) -> bytes | None:
         """Return a small response that needs no task, or ``None`` to leave the call to `respond`."""
 
-    async def respond(self, transport: ConnectionT_contra, call: GrpcCall, data: bytes) -> bytes:
+    async def respond(self, transport: ConnectionT, call: GrpcCall, data: bytes) -> bytes:
         """Return the response. If this raises a ``Problem``, the call fails with ``UNAVAILABLE``."""
 
 
-class GrpcMethods(NamedTuple, Generic[ConnectionT]):
+class GrpcMethods[ConnectionT](NamedTuple):
     """Method handlers, keyed by a path such as ``/Request/request``."""
 
     unary: Mapping[str, UnaryHandler[ConnectionT]]

@@ -129,7 +129,7 @@ class Zone:
         try:
             message = dns.message.from_wire(data)
             (question,) = message.question
-        except (dns.exception.DNSException, ValueError, NotImplementedError):
+        except dns.exception.DNSException, ValueError, NotImplementedError:
             return query
         name = question.name.to_wire() or b""
         if not data.startswith(name, HEADER_BYTES):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import ipaddress
-from typing import Final, TypeAlias
+from typing import Final
 
 from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey, fold_service_key, strip_zone
 
-Address: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
+type Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 ADDRESS_LABEL: Final = "addr"
 

@@ -121,7 +121,7 @@ async def test_certificates_and_tokens_are_checked(start, tmp_path):
         True,
     )
     token = tmp_path / "token"
-    token.write_text(jwt.encode({"exp": int(time.time()) - 60}, "k" * 32))
+    token.write_text(jwt.encode({"exp": int(time.time()) - 60}, jwt.Key.load("k" * 32, "HS256")))
     status, found = await doctor(*at, *ca_option, "--token-file", str(token))
     assert (status, "expired" in found["token"]["detail"]) == (1, True)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime as dt
 import json
-import sys
 import tomllib
 import tracemalloc
 
@@ -105,15 +104,8 @@ def test_yaml_errors_keep_their_position(text, expected):
 
 
 @pytest.mark.parametrize("text", ["a = {b = 1,}", "a = {\nb = 1}", r'a = "\e"', "a = 07:32"])
-def test_toml_1_1_is_read_or_the_finding_names_the_supported_version(text):
-    messages = [finding.message for finding in check_syntax(text, "toml")]
-    unsupported = ["invalid TOML 1.0 (TOML 1.1 requires Python 3.15)"]
-    assert messages == ([] if sys.version_info >= (3, 15) else unsupported)
-
-
-def test_a_toml_error_mentions_toml_1_1_only_if_it_is_unsupported():
-    (finding,) = check_syntax("a = ?", "toml")
-    assert ("TOML 1.1" in finding.message) is bool(check_syntax("a = {b = 1,}", "toml"))
+def test_toml_1_1_is_accepted(text):
+    assert not check_syntax(text, "toml")
 
 
 @pytest.mark.parametrize(
@@ -217,7 +209,7 @@ def test_yaml_values_match_pyyaml(text):
 def parse_or_reject(parse, *arguments):
     try:
         return repr(parse(*arguments))
-    except (ValueError, Problem):
+    except ValueError, Problem:
         return INVALID
 
 

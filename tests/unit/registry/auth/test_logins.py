@@ -542,18 +542,18 @@ async def test_forged_tokens_are_rejected(rig):
     token = (await rig.login()).access_token
     claims = jwt.decode(token, options={"verify_signature": False})
     head, payload, signature = token.split(".")
-    wrongly_signed = jwt.encode(claims, "k" * 32, algorithm="HS256")
+    wrongly_signed = jwt.encode(claims, jwt.Key.load("k" * 32, "HS256"))
     secret = rig.records.signing_keys[SIGNING_KEY_NAME].secret
     forged = [
         wrongly_signed,
         _unsigned(claims),
         f"{head}.{payload}.",
         f"{head}.{payload[:-2]}AA.{signature}",
-        jwt.encode(claims, secret, algorithm="HS512"),
-        jwt.encode({**claims, "iss": "another"}, secret, algorithm="HS256"),
-        jwt.encode({k: v for k, v in claims.items() if k != "exp"}, secret, algorithm="HS256"),
-        jwt.encode({k: v for k, v in claims.items() if k != "series"}, secret, algorithm="HS256"),
-        jwt.encode({**claims, "sub": "root"}, secret, algorithm="HS256"),
+        jwt.encode(claims, jwt.Key.load(secret, "HS512")),
+        jwt.encode({**claims, "iss": "another"}, jwt.Key.load(secret, "HS256")),
+        jwt.encode({k: v for k, v in claims.items() if k != "exp"}, jwt.Key.load(secret, "HS256")),
+        jwt.encode({k: v for k, v in claims.items() if k != "series"}, jwt.Key.load(secret, "HS256")),
+        jwt.encode({**claims, "sub": "root"}, jwt.Key.load(secret, "HS256")),
         "x",
         "\ud800",
         "\u00fc.\u00fc.\u00fc",
@@ -620,7 +620,10 @@ async def test_a_key_created_by_another_replica_meanwhile_is_used(rig, monkeypat
     del rig.records.signing_keys[SIGNING_KEY_NAME]
     token = (await rig.login()).access_token
     assert (
-        jwt.decode(token, other.secret, algorithms=["HS256"], options={"verify_exp": False})["sub"] == "ann"
+        jwt.decode(
+            token, jwt.Key.load(other.secret, "HS256"), algorithms=["HS256"], options={"verify_exp": False}
+        )["sub"]
+        == "ann"
     )
 
 

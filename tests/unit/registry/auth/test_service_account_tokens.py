@@ -172,7 +172,7 @@ async def test_unsigned_and_hmac_tokens_are_rejected(verifier, server):
     claims = {"aud": "rollbook", "iss": "x", "sub": "y", "exp": time.time() + 60}
     for token in (
         jwt.encode(claims, None, algorithm="none", headers={"kid": "k1"}),
-        jwt.encode(claims, "x" * 64, algorithm="HS256", headers={"kid": "k1"}),
+        jwt.encode(claims, jwt.Key.load("x" * 64, "HS256"), headers={"kid": "k1"}),
     ):
         assert (await expect_rejection(verifier, token)).code == "unauthenticated"
     assert server.reviewed == []

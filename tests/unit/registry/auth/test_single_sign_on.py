@@ -136,8 +136,12 @@ def test_only_a_published_asymmetric_key_can_sign_an_id_token(options):
     def verify(token):
         return verify_id_token(token, keys=keys, nonce="n", settings=OidcSettings(**options))
 
-    assert verify(jwt.encode(claims, new, "ES256")) == claims
-    for token in jwt.encode(claims, None, "none"), jwt.encode(claims, b"k" * 32, "HS256"), "nonsense":
+    assert verify(jwt.encode(claims, jwt.Key.load(new, "ES256"))) == claims
+    for token in (
+        jwt.encode(claims, None, "none"),
+        jwt.encode(claims, jwt.Key.load(b"k" * 32, "HS256")),
+        "nonsense",
+    ):
         with pytest.raises(Problem, match="ID token was rejected"):
             verify(token)
 

@@ -50,7 +50,7 @@ class JsonCodec:
     def decode_udp_ack(data):
         try:
             token = json.loads(data)["token"]
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return None
         return token if isinstance(token, int) else None
 

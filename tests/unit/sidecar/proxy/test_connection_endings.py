@@ -49,7 +49,7 @@ def read_response(client):
         response.begin()
         try:
             return response.status, response.read()
-        except (ConnectionError, http.client.IncompleteRead):
+        except ConnectionError, http.client.IncompleteRead:
             return response.status, None
 
 

@@ -37,8 +37,9 @@ from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.identity import ClientIdentity, Role, make_user_identity
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
-    AnyGrant,
+    Grant,
     RoleRecord,
+    ServiceGrant,
     check_role_limits,
     check_role_name,
 )
@@ -436,7 +437,9 @@ class RolesApi:
         return ClientIdentity(Role.ADMINISTRATOR if is_administrator else Role.POD, account)
 
 
-def _keep_resources(wanted: tuple[AnyGrant, ...], known: tuple[AnyGrant, ...]) -> tuple[AnyGrant, ...]:
+def _keep_resources[AnyGrant: Grant | ServiceGrant](
+    wanted: tuple[AnyGrant, ...], known: tuple[AnyGrant, ...]
+) -> tuple[AnyGrant, ...]:
     """Preserve the Nacos ``resource`` field of unchanged grants, because the native API omits that field."""
     spelled: defaultdict[AnyGrant, list[AnyGrant]] = defaultdict(list)
     for grant in known:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from aiohttp import web
@@ -132,7 +132,8 @@ class NamespacesApi:
         await self._authorizer.authorize_namespace(request)
         namespace = values[parameters.NAMESPACE_IN_PATH]
         wanted = await request.read_json(NamespaceBody)
-        record = Namespace(**msgspec.structs.asdict(wanted) | {"made_by": ""})
+        fields: dict[str, Any] = msgspec.structs.asdict(wanted) | {"made_by": ""}
+        record = Namespace(**fields)
         check_namespace_limits(record)
         precondition = Precondition.from_headers(request.headers)
         await self._record_writer.write_namespace_record(namespace, record, precondition=precondition)

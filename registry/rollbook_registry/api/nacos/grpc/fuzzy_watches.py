@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from rollbook.errors import bad_size, bad_value, over_limit
 from rollbook.model.configs import ConfigKey
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 
     from rollbook_registry.auth.core.identity import ClientIdentity
 
-K = TypeVar("K", ServiceKey, ConfigKey)
-K_contra = TypeVar("K_contra", contravariant=True)
 
 INITIAL_SYNC: Final = "FUZZY_WATCH_INIT_NOTIFY"
 INITIAL_SYNC_FINISHED: Final = "FINISH_FUZZY_WATCH_INIT_NOTIFY"
@@ -37,14 +35,11 @@ MAX_PATTERN_LENGTH: Final = 1024
 """
 
 
-class WatchPattern(Protocol[K_contra]):
-    def matches(self, key: K_contra, /) -> bool: ...
+class WatchPattern[K](Protocol):
+    def matches(self, key: K, /) -> bool: ...
 
 
-P = TypeVar("P", bound=WatchPattern[Any])
-
-
-class FuzzyWatcher(Generic[K, P]):
+class FuzzyWatcher[K: (ServiceKey, ConfigKey), P: WatchPattern[Any]]:
     """One client's watch patterns and the names that have been reported to it.
 
     Attributes:
@@ -136,7 +131,7 @@ class FuzzyWatcher(Generic[K, P]):
             self._send(messages.encode_message(push))
 
 
-class FuzzyWatches(ABC, Generic[K, P]):
+class FuzzyWatches[K: (ServiceKey, ConfigKey), P: WatchPattern[Any]](ABC):
     """Tracks the fuzzy watches of all connections on one kind of name, and distributes changes to them."""
 
     def __init__(self, *, max_patterns: int) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 import structlog
@@ -78,7 +78,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.nacos")
 
-T = TypeVar("T")
 
 MAX_BATCH_INSTANCES: Final = 1000
 """Maximum number of instances that one ``metadata/batch`` request can update."""
@@ -792,7 +791,7 @@ def _check_batch_size(count: int) -> None:
         )
 
 
-def _parse_json_parameter(name: str, text: str, type_: type[T]) -> T:
+def _parse_json_parameter[T](name: str, text: str, type_: type[T]) -> T:
     try:
         return lenient_json.decode_lenient_json(text, type_)
     except Problem as problem:

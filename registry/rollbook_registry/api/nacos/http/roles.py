@@ -10,7 +10,7 @@ grant is listed, checked, and deleted as ``r``.
 from __future__ import annotations
 
 import functools
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.role_management import RoleService
     from rollbook_registry.auth.user_management import UserService
 
-T = TypeVar("T")
 _Permission = Grant | ServiceGrant
 
 ACCEPTED_RESOURCE: Final = (
@@ -271,7 +270,7 @@ def _make_filter(request: RequestContext, parameter: str) -> Callable[[str], boo
     return compile_wildcards(text or WILDCARD)
 
 
-async def _send_page(
+async def _send_page[T](
     request: RequestContext,
     roles: Sequence[tuple[str, Sequence[T]]],
     describe: Callable[[str, T], dict[str, str]],

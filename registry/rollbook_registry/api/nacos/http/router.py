@@ -408,7 +408,7 @@ class NacosHttpApi:
         try:
             parameters = codec.normalize(Parameters(query, request.body.decode("latin-1")))
             return handle(parameters, codec, request.peer, self._admit(call, "POST", parameters, head))
-        except (NacosError, AccessDenied):
+        except NacosError, AccessDenied:
             return None
 
     def _admit_change(
@@ -416,7 +416,7 @@ class NacosHttpApi:
     ) -> ClientIdentity | None:
         try:
             return self._admit(call, "POST", _with_service(common, service), head)
-        except (NacosError, AccessDenied):
+        except NacosError, AccessDenied:
             return None
 
     def find_fast_path_handler(self, method_and_path: str, query: str) -> FastPathCallable | None:
@@ -455,7 +455,7 @@ class NacosHttpApi:
                     else admit(call, method, parameters, head)
                 )
                 return act(request.peer, head.user_agent, identity)
-            except (NacosError, AccessDenied):
+            except NacosError, AccessDenied:
                 return None
 
         return answer

@@ -503,7 +503,7 @@ def _check_selector(parameters: Parameters) -> None:
     text = unquote_plus(text)
     try:
         selector_type = msgspec.json.decode(text, type=dict[str, Any]).get("type")
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         selector_type = None
     if not isinstance(selector_type, str) or selector_type not in {"none", "label"}:
         raise NacosError("not match any type of selector!", code=NacosErrorCode.SELECTOR)

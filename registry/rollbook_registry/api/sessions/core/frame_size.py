@@ -61,7 +61,7 @@ def read_frame_id(data: bytes | str, *, is_binary: bool) -> int:
     decode = msgspec.msgpack.decode if is_binary else msgspec.json.decode
     try:
         frame: _FrameId = decode(data, type=_FrameId)  # type: ignore[arg-type]
-    except (msgspec.DecodeError, UnicodeDecodeError, TypeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, TypeError, RecursionError:
         return 0
     return frame.id
 

@@ -14,15 +14,13 @@ from __future__ import annotations
 import dataclasses
 import heapq
 import math
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-K = TypeVar("K", bound="Hashable")
 
-
-class DueCheck(NamedTuple, Generic[K]):
+class DueCheck[K: "Hashable"](NamedTuple):
     key: K
     due_at: float
 
@@ -42,7 +40,7 @@ class _ScheduledCheck:
     heap_number: int = 0
 
 
-class CheckSchedule(Generic[K]):
+class CheckSchedule[K: "Hashable"]:
     """A priority queue of health checks.
 
     Callers pass in the current time in seconds, from a clock that excludes stalls of the process.

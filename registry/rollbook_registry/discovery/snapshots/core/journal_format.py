@@ -109,7 +109,7 @@ def _decode_journal_frame(data: bytes, start: int) -> tuple[JournalEntry, int] |
         return None
     try:
         return _decoder.decode(payload), start + length
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return None
 
 

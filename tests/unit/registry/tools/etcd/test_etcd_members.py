@@ -155,7 +155,7 @@ async def handshake_succeeds(server, client):
         # With TLS 1.3, the client learns that its certificate was rejected only after the handshake.
         await reader.read()
         writer.close()
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return False
     finally:
         listening.close()

@@ -9,7 +9,7 @@ The archive module is imported on first use, because most registries never need 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiohttp import web
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
 
-T = TypeVar("T")
 
 MAX_ARCHIVE_BYTES: Final = 32 * 1024 * 1024
 MAX_ARCHIVE_FILES: Final = 20_000
@@ -119,7 +118,9 @@ async def open_archive(data: bytes, *, group: str = "") -> ConfigArchive:
     return archive
 
 
-def split_into_batches(items: Iterable[T], max_count: int, get_size: Callable[[T], int]) -> Iterator[list[T]]:
+def split_into_batches[T](
+    items: Iterable[T], max_count: int, get_size: Callable[[T], int]
+) -> Iterator[list[T]]:
     """Group the writes of an import, so that a batch is no larger than the largest configuration."""
     batch: list[T] = []
     total = 0

@@ -175,7 +175,7 @@ def test_registration_query_describes_the_same_instance_as_its_parameters(parame
     query = urlencode(parameters) + tail
     try:
         expected = read_instance_entry(codec.normalize(Parameters(query)))
-    except (NacosError, Problem):
+    except NacosError, Problem:
         expected = None
     for _ in range(2):
         try:
