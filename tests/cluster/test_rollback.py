@@ -24,6 +24,7 @@ ETCD = (
 WITHOUT_STORE = (
     *("--set", "store.required=false,configs.enabled=false"),
     *("--set", "webhook.enabled=false,registry.drainSeconds=0"),
+    WITHOUT_VOLUME,
 )
 THREE = ("--set", "registry.replicas=3")
 REGISTRY = "statefulset/rollbook-registry"
