@@ -293,12 +293,19 @@ async def test_500_clients_keep_cached_content_across_a_registry_crash(start_reg
     async def texts():
         return Counter(listener.text for listener in listeners)
 
+    async def try_to_publish():
+        # While the listeners reconnect, an overloaded registry can turn a new connection away.
+        with contextlib.suppress(grpc.aio.AioRpcError):
+            await publish(registry, "app.yaml", "a: 2")
+            return True
+        return False
+
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(listener.run()) for listener in listeners]
         await until(texts, lambda seen: seen == {"a: 1": 500})
         await registry.stop(kill=True)
         await registry.start()
-        await publish(registry, "app.yaml", "a: 2")
+        await until(try_to_publish, bool)
         await until(texts, lambda seen: seen == {"a: 2": 500})
         for task in tasks:
             task.cancel()

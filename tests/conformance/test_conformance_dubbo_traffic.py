@@ -16,6 +16,7 @@ from sdks.frameworks import (
     INTERFACE_LEVEL,
     INTERFACE_SERVICE,
     Applications,
+    list_unexpected_failures,
     wait_for_providers,
 )
 
@@ -83,7 +84,7 @@ async def test_provider_that_is_offline_in_all_services_receives_no_calls(
         await consumer.do("keep_calling")
         for service in ("greeter", INTERFACE_SERVICE):
             await rollbook("split", service, "--clear")
-        assert (await consumer.do("report"))["failures"] == {}
+        assert list_unexpected_failures(await consumer.do("report")) == []
         await wait_for_providers(consumer, "stable", "canary")
 
 

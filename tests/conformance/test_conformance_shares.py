@@ -22,7 +22,13 @@ from rollbook import Client
 from rollbook.model import Entry
 from rollbook_operator.webhook.core.spring_and_dubbo_variables import CACHE_VARIABLE, RIBBON_VARIABLE
 from sdks import Sdk, until
-from sdks.frameworks import APPLICATION_LEVEL, INTERFACE_LEVEL, INTERFACE_SERVICE, Applications
+from sdks.frameworks import (
+    APPLICATION_LEVEL,
+    INTERFACE_LEVEL,
+    INTERFACE_SERVICE,
+    Applications,
+    list_unexpected_failures,
+)
 from sdks.registry_process import free_port_pair
 
 pytestmark = pytest.mark.timeout(900)
@@ -150,7 +156,7 @@ async def test_dubbo_follows_an_override_and_zones(start_registry, tmp_path, dis
     async def wait_for_local_share(expected, tolerance):
         async def measure():
             calls = await consumer.do("call", times=5000)
-            assert calls["failures"] == {}
+            assert list_unexpected_failures(calls) == []
             return calls["responses"].get("local", 0) / 5000
 
         print(await until(measure, lambda share: share == pytest.approx(expected, abs=tolerance)))

@@ -107,6 +107,15 @@ class Applications(contextlib.AsyncExitStack):
         return await self.start("dubbo", "storefront", role="consumer", properties=properties or {})
 
 
+def list_unexpected_failures(calls: dict) -> list[str]:
+    """Return the failures of a consumer that kept calling while a provider's weight changed.
+
+    Dubbo replaces the provider's invoker, and rejects a call that has just selected the old one. By default,
+    Dubbo retries that call, but these consumers do not.
+    """
+    return [message for message in calls["failures"] if not message.endswith("invoker has been destroyed!")]
+
+
 async def wait_for_providers(consumer: Sdk, *identities: str) -> None:
     """Wait until a consumer's calls all succeed, and reach exactly these providers."""
     await until(
