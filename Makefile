@@ -31,7 +31,7 @@ ACTIONLINT := github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
 PIP_INSTALL := $(BIN)/python -m pip install -q --no-compile
 PIP_COMPILE := $(CURDIR)/$(BIN)/uv pip compile -q --universal --python-version 3.15 --generate-hashes --no-header \
   --no-emit-index-url --no-emit-find-links $(if $(UPGRADE),--upgrade)
-# The images must contain the versions that the tests use, even if a development tool holds one of them back.
+# Pin the images to the package versions that the tests use, even if a development tool forces an older version.
 AS_TESTED := --constraint requirements/dev.txt
 REQUIRE_REGISTRY = $(if $(REGISTRY),,$(error REGISTRY is required, for example: make $@ REGISTRY=registry.example.com))
 # The demo, the benchmarks and the test helpers are not installed, so they are imported from the checkout.

@@ -37,7 +37,8 @@ def single_registry(rollbook, cluster, kubectl, helm):
     """A release with one registry, on a cluster that can run etcd."""
     etcd.load_etcd_image(cluster)
     yield
-    # Helm uninstalls only the objects of the latest revision, even if that upgrade was rejected.
+    # A rejected upgrade leaves a failed revision, and Helm uninstalls only the objects of the latest
+    # revision. Roll back first so that no workloads remain.
     history = json.loads(helm("history", "rollbook", "--output=json", namespace=RELEASE_NAMESPACE))
     roll_back(helm, max(each["revision"] for each in history if each["status"] == "deployed"))
     uninstall(helm)

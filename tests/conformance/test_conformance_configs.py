@@ -294,7 +294,7 @@ async def test_500_clients_keep_cached_content_across_a_registry_crash(start_reg
         return Counter(listener.text for listener in listeners)
 
     async def try_to_publish():
-        # While the listeners reconnect, an overloaded registry can turn a new connection away.
+        # While the listeners reconnect, an overloaded registry can reject a new connection.
         with contextlib.suppress(grpc.aio.AioRpcError):
             await publish(registry, "app.yaml", "a: 2")
             return True

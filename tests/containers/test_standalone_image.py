@@ -250,11 +250,14 @@ def test_a_pod_with_a_java_port_accepts_only_a_private_namespace(project, namesp
 
 @pytest.mark.thorough
 def test_the_memory_for_password_hashes_is_released(project):
+    def measure_mib():
+        return int(re.search(r"VmRSS:\s*(\d+)", project.execute("cat", "/proc/1/status"))[1]) / 1024
+
     project.define(environment={"NACOS_AUTH_ENABLE": "true", "ROLLBOOK_NACOS_ADMIN_PASSWORD": "nacos"})
     project.up()
+    before = measure_mib()
     for password in ("wrong", "nacos"):
         form = f"username=nacos&password={password}"
         response = project.execute("curl", "-sd", form, "http://localhost:8848/nacos/v1/auth/login")
     assert "accessToken" in response
-    status = project.execute("cat", "/proc/1/status")
-    assert int(re.search(r"VmRSS:\s*(\d+)", status)[1]) < 70 * 1024
+    assert measure_mib() - before < 8  # This is less than a single hash needs.

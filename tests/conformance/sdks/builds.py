@@ -155,7 +155,7 @@ def _make_java(source: str, *properties: str) -> Callable[[Path, Path], None]:
         classes = home / "classes"
         source_path = f"{sources / 'src'}{os.pathsep}{CLIENTS / 'shared/src'}"
         paths = ["-d", str(classes), "-cp", f"{home / 'lib'}/*", "-sourcepath", source_path]
-        # The framework versions that users still run cannot read the class files of newer Java releases.
+        # Target Java 17, because the older frameworks under test cannot read newer class files.
         _make(["javac", "--release=17", "-parameters", *paths, str(sources / source)], home)
 
     return make

@@ -108,10 +108,10 @@ class Applications(contextlib.AsyncExitStack):
 
 
 def list_unexpected_failures(calls: dict) -> list[str]:
-    """Return the failures of a consumer that kept calling while a provider's weight changed.
+    """Return a consumer's failures, except for those that a weight change is expected to cause.
 
-    Dubbo replaces the provider's invoker, and rejects a call that has just selected the old one. By default,
-    Dubbo retries that call, but these consumers do not.
+    When a provider's weight changes, Dubbo replaces its invoker and rejects any call that has just selected
+    the old invoker. Dubbo retries such calls by default, but these consumers have retries disabled.
     """
     return [message for message in calls["failures"] if not message.endswith("invoker has been destroyed!")]
 
