@@ -245,6 +245,23 @@ async def test_a_caller_can_opt_out_of_repeated_entries(shop):
     assert await shop.describe() == [("shop/deployment/web", None, "plain_lists")]
 
 
+@pytest.mark.parametrize("is_registered", [True, False])
+async def test_a_nacos_1_caller_that_opted_out_is_described_as_such(shop, is_registered):
+    await shop.add_providers("aabb")
+    await shop.override(1, weight=0.5)
+    if is_registered:
+        metadata = {"preserved.register.source": "SPRING_CLOUD"}
+        await report(shop.publisher, Entry(service="web", ip="127.0.0.1", port=80, metadata=metadata))
+    await shop.connect(NACOS_PLAIN_LISTS="true")
+    async with shop.launcher.http.get(
+        f"http://127.0.0.1:{shop.port}/nacos/v1/ns/instance/list",
+        params={"serviceName": "orders", "udpPort": free_port()},
+        headers={"User-Agent": "Nacos-Java-Client:v1.4.1"},
+    ) as response:
+        assert count_copies(await response.json()) == [1] * 4
+    assert await shop.describe() == [("", None, "plain_lists")]  # Anonymous viewers see no client names.
+
+
 async def test_a_provider_receives_a_plain_list_of_its_peers(shop):
     await shop.add_providers("aabb")
     await shop.add_providers("b", 5, ready_at=shop.now)

@@ -18,6 +18,7 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
+from rollbook_common.api.caller_shares import ShareReason
 from rollbook_common.api.split_callers import (
     FULL_SUPPORT,
     IGNORES_WEIGHTS,
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.revocation import Revocations
-    from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions
+    from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscription, UdpSubscriptions
     from rollbook_registry.naming.model.service_filter import ServiceFilter
     from rollbook_registry.naming.model.shared_networks import Machine
 
@@ -90,6 +91,17 @@ class UdpQuery(NamedTuple):
 
     query: ServiceInfoQuery
     machine: Machine | None = None
+
+
+class _ClientDetails(NamedTuple):
+    user_agent: str = ""
+    app: str = ""
+    has_plain_lists: bool = False
+
+
+def _get_details(subscription: UdpSubscription) -> _ClientDetails:
+    details = subscription.client_details
+    return details if isinstance(details, _ClientDetails) else _ClientDetails()
 
 
 class NacosUdpCodec:
@@ -154,12 +166,15 @@ class NacosUdpSubscribers:
         *,
         identity: ClientIdentity,
         machine: Machine | None = None,
+        has_plain_lists: bool = False,
     ) -> None:
         if not supports_udp_push(user_agent):
             return
         if identity.application_pod:
             app = identity.name
-        details = (user_agent[:MAX_CLIENT_NAME_LENGTH], app[:MAX_CLIENT_NAME_LENGTH])
+        details = _ClientDetails(
+            user_agent[:MAX_CLIENT_NAME_LENGTH], app[:MAX_CLIENT_NAME_LENGTH], has_plain_lists
+        )
         can_read = self._make_filter(identity)
         feed = UdpQuery(
             msgspec.structs.replace(query, transport=NacosTransport.UDP, healthy_only=False), machine
@@ -188,9 +203,7 @@ class NacosUdpSubscribers:
             found = (s for s in self._subscriptions if s.address == ip)
         lookup = ClientServices(self._catalog)
         for subscription in found:
-            user_agent, app = (
-                subscription.client_details if isinstance(subscription.client_details, tuple) else ("", "")
-            )
+            user_agent, app, has_plain_lists = _get_details(subscription)
             waiting_for = self._subscriptions.get_waiting_time(subscription)
             progress = SubscriberProgress(
                 name=app or user_agent,
@@ -206,15 +219,18 @@ class NacosUdpSubscribers:
             support = FULL_SUPPORT
             if find_client_kind(user_agent).may_ignore_weights:
                 support = MAY_IGNORE_WEIGHTS
-            elif not query.is_for_spring and self._is_spring_caller(subscription.address, key):
+            elif has_plain_lists or (
+                not query.is_for_spring and self._is_spring_caller(subscription.address, key)
+            ):
                 support = IGNORES_WEIGHTS
             is_private = bool(machine and self._lists.list_private_hosts(key, query, machine))
+            reason = ShareReason.PLAIN_LISTS if has_plain_lists else REASONS_BY_SUPPORT.get(support)
             share = self._lists.shares.describe_caller(
                 key,
                 "",
                 (progress.name, progress.ip),
                 is_spring=query.is_for_spring,
-                ignores_weights=REASONS_BY_SUPPORT.get(support),
+                ignores_weights=reason,
                 ignores_zone=query.zone_obstacle,
             )
             yield ClientSubscription(
@@ -229,7 +245,7 @@ class NacosUdpSubscribers:
 
     def iter_subscriptions(self) -> Iterator[NacosSubscription]:
         for s in self._subscriptions:
-            user_agent, app = s.client_details if isinstance(s.client_details, tuple) else ("", "")
+            user_agent, app, _ = _get_details(s)
             client_id = f"{format_url_host(s.address)}:{s.port}#true"
             query, _ = s.feed.query
             yield NacosSubscription(

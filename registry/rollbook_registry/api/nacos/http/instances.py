@@ -393,7 +393,12 @@ class InstanceHandlers:
     # --- lists -----------------------------------------------------------------------------------------
 
     def prepare_instance_list(
-        self, parameters: Parameters, codec: V1Codec, *, spring_pod: RelayedPod | None = None
+        self,
+        parameters: Parameters,
+        codec: V1Codec,
+        *,
+        spring_pod: RelayedPod | None = None,
+        has_plain_lists: bool = False,
     ) -> PreparedCall:
         """Prepare an instance lookup. A request that includes a UDP port also subscribes to changes."""
         key, usual = self._read_list_query(parameters, codec, spring_pod)
@@ -413,7 +418,15 @@ class InstanceHandlers:
             )
             if port > 0:
                 subscribers.subscribe_http_client(
-                    key, query, client_ip, port, user_agent, app, identity=identity, machine=machine
+                    key,
+                    query,
+                    client_ip,
+                    port,
+                    user_agent,
+                    app,
+                    identity=identity,
+                    machine=machine,
+                    has_plain_lists=has_plain_lists,
                 )
             if machine and (private := self._service_info_cache.encode_private_list(key, query, machine)):
                 return wrap_json(private)
@@ -448,7 +461,10 @@ class InstanceHandlers:
         """Send a list, even if it is too large for the fast path."""
         is_spring = request.pod is not None and request.pod.is_spring_client(request.user_agent)
         spring_pod = request.pod if is_spring else None
-        answer = self.prepare_instance_list(request.parameters, request.codec, spring_pod=spring_pod)
+        has_plain_lists = request.pod is not None and request.pod.has_plain_lists
+        answer = self.prepare_instance_list(
+            request.parameters, request.codec, spring_pod=spring_pod, has_plain_lists=has_plain_lists
+        )
         if (reply := answer(request.client_ip, request.user_agent, request.identity)) is not None:
             return reply
         key, query = self._read_list_query(request.parameters, request.codec, spring_pod)
