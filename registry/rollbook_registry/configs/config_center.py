@@ -56,11 +56,12 @@ if TYPE_CHECKING:
 MAX_CACHED_LISTS: Final = 8
 """A cached list refers to the catalog's content, so it needs only 8 bytes for each configuration."""
 
-WIDE_BYTES_PER_TRIM: Final = 4 * 1024 * 1024
-"""Bytes of non-ASCII content after which free heap pages are returned to the operating system.
+CONTENT_BYTES_PER_TRIM: Final = 4 * 1024 * 1024
+"""Bytes of new content after which free heap pages are returned to the operating system.
 
-Decoding such content creates temporary strings of a different size. They leave gaps between the stored
-contents that the allocator cannot reuse, which would add more than half to the memory used by Chinese text.
+Decoding and compressing content creates temporary buffers of other sizes. They leave gaps between the stored
+contents that the allocator cannot reuse. These gaps would add more than half to the memory used by Chinese
+text, and about 40% to the memory used by content that compresses poorly.
 """
 
 
@@ -148,7 +149,7 @@ class ConfigCenter:
         self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = [self.key_indexes.discard]
         self._readable_counts = ReadableCounts(self.catalog, self.access)
         self._record_service = record_service
-        self._wide_bytes = 0
+        self._bytes_since_trim = 0
         record_service.listeners.append(self._apply_records)
         record_service.outdated_listeners.append(self.catalog.discard_outdated)
         record_service.reload_listeners.append(self._finish_reload)
@@ -160,7 +161,7 @@ class ConfigCenter:
         self.catalog.unreadable = find_unreadable_configs(self._record_service.unreadable_keys)
         permissions_differ = self.access.apply_changes(changes)
         self._notify_changes(self.catalog.apply_changes(changes))
-        self._trim_after_wide_text(changes)
+        self._trim_after_new_content(changes)
         if self.enabled:
             self.broken.note_changes(changes)
         if permissions_differ and self.needs_confirmation:
@@ -170,12 +171,12 @@ class ConfigCenter:
         elif permissions_differ:
             self.subscriptions.notify_all_changes()
 
-    def _trim_after_wide_text(self, changes: Sequence[RecordChange]) -> None:
+    def _trim_after_new_content(self, changes: Sequence[RecordChange]) -> None:
         for change in changes:
-            if isinstance(change, ConfigTextChange) and change.text and not change.text.text.isascii():
-                self._wide_bytes += len(change.text.content)
-        if self._wide_bytes > WIDE_BYTES_PER_TRIM:
-            self._wide_bytes = 0
+            if isinstance(change, ConfigTextChange) and change.text:
+                self._bytes_since_trim += len(change.text.content)
+        if self._bytes_since_trim > CONTENT_BYTES_PER_TRIM:
+            self._bytes_since_trim = 0
             trim_heap()
 
     def _finish_reload(self) -> None:

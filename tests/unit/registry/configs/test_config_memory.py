@@ -18,6 +18,7 @@ pytestmark = requires_proc
         Shape("chinese", 25_000, 8000),
         Shape("emoji", 25_000, 6000),
         Shape("escapes", 25_000, 4000),
+        Shape("random", 100_000, 1500),
         Shape.largest_files("text", 150),
         Shape.largest_files("random", 150),
     ],
