@@ -10,7 +10,8 @@ import base64
 import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook_common.net.tls import find_certificates, make_client_context
+from rollbook.net.tls_context import make_verifying_context
+from rollbook_common.net.tls import find_certificates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -45,7 +46,7 @@ def find_bundle_fault(cas: list[str]) -> str:
     if len(bundle) > MAX_BUNDLE_CHARS:
         return f"the certificates total {len(bundle)} characters; the limit is {MAX_BUNDLE_CHARS}"
     try:
-        make_client_context(bundle)
+        make_verifying_context(cadata=bundle)
     except (OSError, ValueError, TypeError) as error:
         return f"a certificate is damaged: {error}"
     return ""

@@ -87,7 +87,7 @@ def make_tls_context_factory(ca: str, field: str) -> Callable[[], ssl.SSLContext
     inline = _CERTIFICATE_REGEX.findall(ca)
     if inline:
         try:
-            context = make_client_context("\n".join(inline))
+            context = make_verifying_context(cadata="\n".join(inline))
         except OSError as error:
             raise _unusable_ca_problem(field, "the inline PEM data", str(error)) from None
         return lambda: context
@@ -98,17 +98,9 @@ def make_tls_context_factory(ca: str, field: str) -> Callable[[], ssl.SSLContext
     return load_certificate_file(
         path,
         field,
-        load=lambda: make_client_context(read_certificates(path)),
+        load=lambda: make_verifying_context(cadata=read_certificates(path)),
         find_date_fault=find_ca_date_fault,
     ).load_current
-
-
-def make_client_context(cas: str) -> ssl.SSLContext:
-    context = make_verifying_context(cadata=cas)
-    # Without this flag, OpenSSL accepts only one of several self-signed certificates that have the same
-    # subject, which is what a self-signed issuer produces at each renewal. It is the default in Python 3.13.
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    return context
 
 
 def find_certificates(data: bytes) -> list[str]:

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import structlog
 
 from rollbook.net.registry_address import parse_session_url
+from rollbook.net.tls_context import make_verifying_context
 from rollbook_common.kubernetes import trusted_cas
 from rollbook_common.net import tls
 from rollbook_operator import retry
@@ -132,7 +133,7 @@ class TrustedCas(ObjectWatch):
         is_stored = config_map is not None and await self._store_bundle(path, config_map, bundle)
         if bundle != self._delivery.bundle:
             log.info("ca_bundle_changed", current=len(cas), previous=len(trusted) - len(cas))
-            self._context = tls.make_client_context(bundle)
+            self._context = make_verifying_context(cadata=bundle)
             self._delivery.set_bundle(bundle)
         return is_stored and not reason
 

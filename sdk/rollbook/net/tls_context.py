@@ -13,9 +13,12 @@ if TYPE_CHECKING:
 def make_verifying_context(*, cafile: Path | str | None = None, cadata: str | None = None) -> ssl.SSLContext:
     """Return a context that trusts the given CAs, or the system's CAs if there are none.
 
-    Since 3.13, Python requires extensions that Java and Go do not. It would reject a CA from a plain
+    By default, Python requires extensions that Java and Go do not. It would reject a CA from a plain
     ``openssl req -x509``, and the CAs of older Kubernetes clusters. Signatures, names, and dates are still
     verified without that flag.
+
+    Keep the default flag ``VERIFY_X509_PARTIAL_CHAIN``. Without it, OpenSSL accepts only one of several
+    self-signed certificates that have the same subject, which a self-signed issuer produces at each renewal.
     """
     context = ssl.create_default_context(cafile=cafile, cadata=cadata)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT

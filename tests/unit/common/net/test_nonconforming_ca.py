@@ -8,9 +8,8 @@ from aiohttp import web
 from kubernetes.aio.client import Configuration
 from tests.support.network.certificates import Authority
 
-from rollbook.net.tls_context import choose_system_context, get_system_context
+from rollbook.net.tls_context import choose_system_context, get_system_context, make_verifying_context
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
-from rollbook_common.net.tls import make_client_context
 from rollbook_common.program.health_server import serve_app
 
 
@@ -50,12 +49,12 @@ async def fetch(url, context):
 async def test_a_configured_ca_is_accepted_although_strict_verification_rejects_it(authority, url):
     with pytest.raises(aiohttp.ClientConnectorCertificateError):
         await fetch(url, authority.trusted())
-    assert await fetch(url, make_client_context(authority.pem)) == "ok"
+    assert await fetch(url, make_verifying_context(cadata=authority.pem)) == "ok"
 
 
 async def test_another_ca_with_the_same_name_is_rejected(url, tmp_path):
     with pytest.raises(aiohttp.ClientConnectorCertificateError):
-        await fetch(url, make_client_context(Authority(tmp_path, conforming=False).pem))
+        await fetch(url, make_verifying_context(cadata=Authority(tmp_path, conforming=False).pem))
 
 
 async def test_a_system_ca_is_accepted(authority, url, monkeypatch):
