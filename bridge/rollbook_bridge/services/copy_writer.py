@@ -253,7 +253,7 @@ class BridgedService:
         self._writer, self._published_on = link, connection
         # Reserve capacity for the larger of the old and new batches, because either may be registered.
         link.set_batch_size(
-            self.key, BatchSize(*map(max, size, link.batch_sizes.get(self.key, size), strict=False))
+            self.key, BatchSize(*map(max, size, link.batch_sizes.get(self.key, size), strict=True))
         )
         send = partial(self._send_batch, link, connection)
         if strays is not None or self._is_batch_unknown:

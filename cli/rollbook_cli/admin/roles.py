@@ -412,7 +412,7 @@ async def check_permissions(api: ApiClient, client: str | None, service: str | N
         found.services = [
             g
             for g in found.services
-            if all(map(matches_wildcards, (g.namespace, g.group, g.service), key, strict=False))
+            if all(map(matches_wildcards, (g.namespace, g.group, g.service), key, strict=True))
         ]
     rows = [("ACCESS", "CONFIGURATIONS", "GRANTED BY")]
     rows += [(grant.access, grant.configs, str(grant.source)) for grant in found.configs]

@@ -136,7 +136,7 @@ def _is_granted(need: _Need, granted: Permissions) -> bool:
         grants[NAMING] = [(g.access, g.namespace, g.group, g.service) for g in granted.services]
     return all(
         any(
-            level in {part, WRITE} and all(map(matches_wildcards, scope, names, strict=False))
+            level in {part, WRITE} and all(map(matches_wildcards, scope, names, strict=True))
             for level, *scope in given
         )
         for kind, given in grants.items()

@@ -56,7 +56,7 @@ def format_table(
         return ""
     widths = [max(measure_text(row[n]) for row in rows) for n in range(len(rows[0]))]
     if min_widths:
-        widths = list(map(max, widths, min_widths, strict=False))
+        widths = list(map(max, widths, min_widths, strict=True))
     separators = len(COLUMN_SEPARATOR) * (len(widths) - 1)
     while width and sum(widths) + separators > width and max(widths) > MIN_COLUMN_WIDTH:
         widths[widths.index(max(widths))] -= 1

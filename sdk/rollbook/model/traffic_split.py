@@ -150,4 +150,4 @@ def divide_traffic(split: Sequence[Subset], eligible: Iterable[Instance]) -> lis
     """Group the eligible instances into subsets, and compute the share of each subset."""
     members = divide_instances(split, eligible)
     shares = compute_shares(split, list(map(bool, members)))
-    return list(map(SubsetShare, list_names(split), list_percentages(split), shares, members, strict=False))
+    return list(map(SubsetShare, list_names(split), list_percentages(split), shares, members, strict=True))

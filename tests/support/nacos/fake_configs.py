@@ -212,7 +212,7 @@ class FakeConfigs:
         return [
             self._describe_config(key)
             for key in self.configs
-            if all(map(fnmatch.fnmatchcase, key, patterns, strict=False))
+            if all(map(fnmatch.fnmatchcase, key, patterns, strict=True))
         ]
 
     def _describe_config(self, key):

@@ -47,7 +47,7 @@ def find_changes(old: str, new: str) -> tuple[list[Span], list[Span]]:
 def mark_values(old: str | None, new: str | None) -> Sequence[str | None]:
     """Mark the parts in which two values differ."""
     return (
-        list(map(mark_spans, (old, new), find_changes(old, new), strict=False)) if old and new else (old, new)
+        list(map(mark_spans, (old, new), find_changes(old, new), strict=True)) if old and new else (old, new)
     )
 
 

@@ -127,7 +127,7 @@ async def test_only_one_conditional_write_replaces_the_override(etcd, registry, 
     await until(lambda: registry.catalog.durable_records.overrides)
     etags = [(await registry.request("GET", path))[2]["ETag"] for path in paths]
     assert await write(paths[0], '"outdated"') == 412
-    assert sorted(await asyncio.gather(*map(write, paths, etags, strict=False))) == [200, 412]
+    assert sorted(await asyncio.gather(*map(write, paths, etags, strict=True))) == [200, 412]
     assert len(list_stored_overrides(etcd)) == 1
 
 
