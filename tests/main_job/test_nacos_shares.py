@@ -246,7 +246,7 @@ async def test_a_caller_can_opt_out_of_repeated_entries(shop):
 
 
 @pytest.mark.parametrize("is_registered", [True, False])
-async def test_a_nacos_1_caller_that_opted_out_is_described_as_such(shop, is_registered):
+async def test_the_opt_out_of_a_nacos_1_caller_is_reported_as_plain_lists(shop, is_registered):
     await shop.add_providers("aabb")
     await shop.override(1, weight=0.5)
     if is_registered:

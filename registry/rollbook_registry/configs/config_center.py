@@ -59,9 +59,9 @@ MAX_CACHED_LISTS: Final = 8
 CONTENT_BYTES_PER_TRIM: Final = 4 * 1024 * 1024
 """Bytes of new content after which free heap pages are returned to the operating system.
 
-Decoding and compressing content creates temporary buffers of other sizes. They leave gaps between the stored
-contents that the allocator cannot reuse. These gaps would add more than half to the memory used by Chinese
-text, and about 40% to the memory used by content that compresses poorly.
+Decoding and compression create temporary buffers that differ in size from the stored content. Freeing these
+buffers leaves gaps in the heap that the allocator cannot reuse. Without trimming, the gaps would increase
+memory usage by more than 50% for Chinese text and by about 40% for content that compresses poorly.
 """
 
 

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
 def make_verifying_context(*, cafile: Path | str | None = None, cadata: str | None = None) -> ssl.SSLContext:
     """Return a context that trusts the given CAs, or the system's CAs if there are none.
 
-    By default, Python requires extensions that Java and Go do not. It would reject a CA from a plain
-    ``openssl req -x509``, and the CAs of older Kubernetes clusters. Signatures, names, and dates are still
-    verified without that flag.
+    By default, Python sets ``VERIFY_X509_STRICT``, which requires extensions that Java and Go do not. Clear
+    this flag, because it rejects a CA from a plain ``openssl req -x509`` and the CAs of older Kubernetes
+    clusters. Signatures, names, and dates are still verified.
 
-    Keep the default flag ``VERIFY_X509_PARTIAL_CHAIN``. Without it, OpenSSL accepts only one of several
-    self-signed certificates that have the same subject, which a self-signed issuer produces at each renewal.
+    Each renewal by a self-signed issuer produces another certificate with the same subject. OpenSSL accepts
+    only one of these certificates unless ``VERIFY_X509_PARTIAL_CHAIN`` is set, so keep that default flag.
     """
     context = ssl.create_default_context(cafile=cafile, cadata=cadata)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
