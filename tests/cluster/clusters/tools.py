@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 SYSTEM_PATH = "/usr/local/sbin:/usr/sbin:/sbin"
 """System directories that may be missing from a regular user's PATH."""
 
+KUBECTL_TIMEOUT = 1000.0
+"""This must exceed the `--timeout` that tests pass to kubectl, even with `TEST_TIMEOUT_FACTOR=3`."""
+
 
 class CommandError(ClusterError):
     def __init__(self, argv: Sequence[str], outcome: str, stdout: str, stderr: str) -> None:
@@ -202,7 +205,7 @@ class Kubectl:
         *args: str,
         namespace: str | None = None,
         input: str | None = None,  # noqa: A002 - matches subprocess.run
-        timeout: float = 300,
+        timeout: float = KUBECTL_TIMEOUT,
         check: bool = True,
     ) -> str:
         """Run `kubectl ARGS` and return its standard output."""
@@ -213,7 +216,7 @@ class Kubectl:
         *args: str,
         namespace: str | None = None,
         input: str | None = None,  # noqa: A002 - matches subprocess.run
-        timeout: float = 300,
+        timeout: float = KUBECTL_TIMEOUT,
         check: bool = True,
     ) -> subprocess.CompletedProcess[str]:
         """Run `kubectl ARGS` and return the completed process."""
