@@ -390,7 +390,9 @@ class ReplicationStream:
         same = not put and not drop and head == copy.lease
         self.digest ^= copy.digest
         copy.update_lease(head)
-        for record in put:
+        # Store the unchanged records too. Equal records can have different digests, because the encoder omits
+        # a default such as a weight of 1.0 only if the field was never set.
+        for record in write.put:
             copy.put_entry(record)
         for ref in drop:
             copy.discard_entry(ref)

@@ -11,6 +11,7 @@ from tests.support.programs.retained_memory import measure_retained_mib
 from tests.support.registry.catalog import ORDERS, a_ref, a_write, an_entry
 
 from rollbook.errors import Problem
+from rollbook.model import Entry
 from rollbook.protocol import GonePod
 from rollbook_common.program.pausable_computations import REMOVALS_PER_STEP
 from rollbook_registry.naming.catalog import Catalog
@@ -22,7 +23,7 @@ from rollbook_registry.naming.model.events import (
     ServiceChanged,
 )
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.model.leases import EntryRecord, LeaseKind, LeaseWrite, http_lease_id
 from rollbook_registry.replication.core import distro, membership
 from rollbook_registry.replication.core.anti_entropy import RECHECK_DELAY
 from rollbook_registry.replication.core.bootstrap import ReadinessReason, SavedReplicaState
@@ -1652,6 +1653,28 @@ def test_ended_elsewhere_mark_survives_a_full_sync_until_the_owner_restarts():
     assert not copy.has_current_lease("a"), "the mark must stay until the owner learns of the end"
     copy.begin_full_sync("in another life", 1)
     assert copy.has_current_lease("a"), "the owner's restart must clear the mark"
+
+
+@pytest.mark.parametrize("explicit", [{"weight": 1.0}, {"namespace": "public"}], ids=str)
+def test_a_full_sync_repairs_the_digest_of_an_equal_entry_with_another_encoding(explicit):
+    def make_write(**fields):
+        entry = msgspec.json.decode(
+            msgspec.json.encode({"service": "a", "ip": "10.0.0.1", "port": 80} | fields), type=Entry
+        )
+        record = EntryRecord(entry=entry, order=1, since=1)
+        return LeaseWrite(id="a", kind=LeaseKind.SESSION, term=1, n=1, whole=True, put=[record])
+
+    own = ReplicationStream(0, boot="b", max_changes=1000, max_bytes=10**6)
+    copy = ReplicationStream(0, boot="", max_changes=1000, max_bytes=10**6)
+    own.apply_next_write(make_write(**explicit))
+    copy.add_saved_lease(make_write())
+    assert copy.digest != own.digest
+
+    (part,) = make_stream_parts(own, 1, max_records=100, max_bytes=10**6)
+    copy.begin_full_sync(part.boot, part.seq)
+    assert [copy.add_synced_lease(one, split=False) for one in part.writes] == [None]
+    assert copy.finish_full_sync() == []
+    assert copy.position_digest == own.position_digest
 
 
 def test_new_replicas_agree_about_leases_that_ended_elsewhere(net):
