@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 
 import aiohttp
 from tests.support.network.ports import free_port
@@ -138,10 +137,6 @@ class Replicas:
             )
 
         await until(see_each_other_serving)
-        # On a slow machine, the wait for a peer's first ping counts as a short partition. The replica would
-        # then keep the instances of any Nacos client that disconnects in the next few seconds.
-        for replica in started:
-            replica.server.registry.catalog.orphans.cut_off_at = -math.inf
         return started
 
     async def wait_for_convergence(self, *replicas, timeout=TIMEOUT):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 
 import aiohttp
 import msgspec
@@ -33,10 +32,8 @@ def ignore_stalls(registry):
     """Make a registry remove the instances of closed gRPC connections even if it has recently stalled.
 
     After a stall, a registry normally keeps those instances for a while. A busy machine can cause a stall at
-    any time, which would delay the removal that a test waits for. A slow start of its peers has the same
-    effect, because it counts as a short partition.
+    any time, which would delay the removal that a test waits for.
     """
-    registry.server.registry.catalog.orphans.cut_off_at = -math.inf
     registry.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
 
 

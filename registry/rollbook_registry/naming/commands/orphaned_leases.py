@@ -24,7 +24,7 @@ class OrphanCommands:
     """Catalog commands that handle a replica being lost or rejoining.
 
     Attributes:
-        cut_off_at: The most recent time at which a partition kept this replica from reaching a quorum. It
+        cut_off_at: The most recent time at which a partition kept this replica from regaining its quorum. It
             stops advancing when the replica redirects its clients.
     """
 

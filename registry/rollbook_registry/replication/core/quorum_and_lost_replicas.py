@@ -58,6 +58,7 @@ class OrphanedLeases:
         self._hide_share = hide_share
         self._majority_since: float | None = None
         self._minority_since: float | None = None
+        self._has_had_quorum = False
         self._isolated = False
         self._next_hide_attempt = 0.0
         self._unheard_replicas = 0
@@ -128,6 +129,7 @@ class OrphanedLeases:
             self._minority_since = None
             if self._majority_since is None:
                 self._majority_since = now
+                self._has_had_quorum = True
             if self._isolated:
                 self._isolated = False
                 self._catalog.orphans.resume_session_expiry(now)
@@ -138,7 +140,9 @@ class OrphanedLeases:
         if self._isolated:
             return
         is_cut_off = self._membership.count_unheard_replicas(now) > 0
-        if is_cut_off:
+        # During startup, a peer appears silent from the handshake until its first ping. That is not a
+        # partition, so record the time only if this replica has had a quorum before.
+        if is_cut_off and self._has_had_quorum:
             self._catalog.orphans.cut_off_at = now
         if now - self._minority_since >= self._config.isolation_timeout:
             self._isolated = True

@@ -537,6 +537,17 @@ def test_a_replica_whose_peers_have_died_is_not_considered_cut_off(cluster):
     assert cluster.replicas[2].catalog.orphans.cut_off_at < start
 
 
+def test_a_starting_replica_that_waits_for_its_first_ping_is_not_considered_cut_off(net):
+    start = net.now
+    net.dropped_types = (PeerPing,)
+    replicas = [net.start(ordinal) for ordinal in range(3)]
+    net.run(1.0)
+    assert all(r.distro.membership.count_unheard_replicas(net.now) == 2 for r in replicas)
+    net.dropped_types = ()
+    net.run(4.0)
+    assert all(r.catalog.orphans.cut_off_at < start for r in replicas)
+
+
 def test_a_minority_hides_a_small_share_of_orphans(cluster):
     cluster.replicas[0].register("a", an_entry(1))
     cluster.replicas[2].register("b", *(an_entry(port) for port in range(100, 110)))
@@ -1656,7 +1667,7 @@ def test_ended_elsewhere_mark_survives_a_full_sync_until_the_owner_restarts():
 
 
 @pytest.mark.parametrize("explicit", [{"weight": 1.0}, {"namespace": "public"}], ids=str)
-def test_a_full_sync_repairs_the_digest_of_an_equal_entry_with_another_encoding(explicit):
+def test_a_full_sync_repairs_the_digest_when_equal_entries_are_encoded_differently(explicit):
     def make_write(**fields):
         entry = msgspec.json.decode(
             msgspec.json.encode({"service": "a", "ip": "10.0.0.1", "port": 80} | fields), type=Entry
