@@ -18,7 +18,6 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
-from rollbook_common.api.caller_shares import ShareReason
 from rollbook_common.api.split_callers import (
     FULL_SUPPORT,
     IGNORES_WEIGHTS,
@@ -224,13 +223,13 @@ class NacosUdpSubscribers:
             ):
                 support = IGNORES_WEIGHTS
             is_private = bool(machine and self._lists.list_private_hosts(key, query, machine))
-            reason = ShareReason.PLAIN_LISTS if has_plain_lists else REASONS_BY_SUPPORT.get(support)
             share = self._lists.shares.describe_caller(
                 key,
                 "",
                 (progress.name, progress.ip),
                 is_spring=query.is_for_spring,
-                ignores_weights=reason,
+                has_plain_lists=has_plain_lists,
+                ignores_weights=REASONS_BY_SUPPORT.get(support),
                 ignores_zone=query.zone_obstacle,
             )
             yield ClientSubscription(

@@ -17,7 +17,6 @@ import structlog
 
 from rollbook.errors import Problem, over_limit
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, LeaseId, ServiceKey
-from rollbook_common.api.caller_shares import CallerShare, ShareReason
 from rollbook_common.api.split_callers import (
     FULL_SUPPORT,
     IGNORES_WEIGHTS,
@@ -54,6 +53,7 @@ if TYPE_CHECKING:
     from rollbook import protocol
     from rollbook.model import Entry
     from rollbook.patterns import Pattern
+    from rollbook_common.api.caller_shares import CallerShare
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher
@@ -180,13 +180,13 @@ class GrpcSubscriber(Subscriber):
 
     def describe_share(self, key: ServiceKey, /) -> CallerShare | None:
         pod, query = self._connection.peer.pod, self.encoding.query
-        reason = REASONS_BY_SUPPORT.get(self.describe_split_support(key))
         return self._shares.describe_caller(
             key,
             pod.uid if pod else "",
             self.describe_client(),
             is_spring=query.is_for_spring,
-            ignores_weights=ShareReason.PLAIN_LISTS if pod and pod.has_plain_lists else reason,
+            has_plain_lists=bool(pod and pod.has_plain_lists),
+            ignores_weights=REASONS_BY_SUPPORT.get(self.describe_split_support(key)),
             ignores_zone=query.zone_obstacle,
         )
 

@@ -78,6 +78,7 @@ class SharePlanner:
         client: tuple[str, str],
         *,
         is_spring: bool,
+        has_plain_lists: bool,
         ignores_weights: ShareReason | None,
         ignores_zone: ShareReason | None,
     ) -> CallerShare | None:
@@ -85,6 +86,8 @@ class SharePlanner:
 
         Args:
             client: The name and the address to show if the caller's workload is unknown.
+            has_plain_lists: Whether the caller has opted out of the factors. If so, that reason takes
+                precedence over ``ignores_weights``.
             ignores_weights: The reason why the caller may ignore all factors, if there is one.
             ignores_zone: The reason why the caller's lists cannot have a zone factor, if there is one.
         """
@@ -94,6 +97,7 @@ class SharePlanner:
         placement = plan.find_placement(uid)
         name, ip = (placement.workload, "") if placement else client
         local_share, reason = None, None
+        ignores_weights = ShareReason.PLAIN_LISTS if has_plain_lists else ignores_weights
         if plan.is_dubbo and ignores_weights in {ShareReason.NOT_ANNOTATED, ShareReason.PLAIN_LISTS}:
             ignores_weights = None  # The application calls this service through Dubbo, not through Spring.
         if ignores_weights:
