@@ -26,7 +26,10 @@ SYSTEM_PATH = "/usr/local/sbin:/usr/sbin:/sbin"
 """System directories that may be missing from a regular user's PATH."""
 
 KUBECTL_TIMEOUT = 1000.0
-"""This must exceed the `--timeout` that tests pass to kubectl, even with `TEST_TIMEOUT_FACTOR=3`."""
+"""The number of seconds after which a kubectl process is killed.
+
+This limit must exceed every `--timeout` that tests pass to kubectl, even with `TEST_TIMEOUT_FACTOR=3`.
+"""
 
 
 class CommandError(ClusterError):

@@ -390,8 +390,9 @@ class ReplicationStream:
         same = not put and not drop and head == copy.lease
         self.digest ^= copy.digest
         copy.update_lease(head)
-        # Store the unchanged records too. Equal records can have different digests, because the encoder omits
-        # a default such as a weight of 1.0 only if the field was never set.
+        # The encoder writes a weight of 1.0 that was set explicitly, but omits the same value if the field
+        # was never set. Equal records can therefore have different digests, so store the unchanged records
+        # too.
         for record in write.put:
             copy.put_entry(record)
         for ref in drop:
