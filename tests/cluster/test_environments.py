@@ -136,6 +136,10 @@ def test_two_copies_of_a_java_application_share_no_call_and_no_record(framework,
     for stage in stages:
         stage.apply(published("greeting", f"greeting: {stage.namespace}"))
         deploy(stage, *deployments)
+    # Dubbo's calls time out after one second, which is too short while the other copy's JVMs are starting.
+    for stage in stages:
+        for deployment in deployments:
+            stage.wait_for_rollout(deployment["metadata"]["name"])
 
     with contextlib.ExitStack() as stack:
         loads = [stack.enter_context(under_load(stage, *deployments)) for stage in stages]
