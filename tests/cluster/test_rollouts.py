@@ -181,6 +181,10 @@ async def test_pods_without_instances_are_judged_by_kubernetes_and_ctrl_c_reache
         await terminal.shows("may still be active")
         assert await terminal.process.wait() == 130
 
+    # A pod without probes looks healthy between two crashes, so it may have crashed again since the rollback.
+    wait_until(
+        lambda: {c["health"] for c in fleet.list_clients()} == {"healthy"}, what="every pod is healthy"
+    )
     code, result = await asyncio.to_thread(
         fleet.roll_out, "pool: 2", "--require-evidence=address", "--pause", "2s"
     )
