@@ -73,17 +73,23 @@ async def test_no_call_fails_during_rolling_updates_of_the_providers_and_the_bri
     await wait_for_providers(consumer, *providers)
     await consumer.do("keep_calling")
 
-    async def wait_for_responses(*names):
-        """Wait until these providers have all responded, and fail at the first failed call."""
-        waiting = set(names)
+    async def list_responders():
+        """Return the providers that have responded since the last call, and fail if any call has failed."""
+        calls = await consumer.do("call", times=30)
+        assert calls["failures"] == {}
+        return set(calls["responses"])
 
-        async def report():
-            calls = await consumer.do("report")
-            assert calls["failures"] == {}
-            waiting.difference_update(calls["responses"])
-            return waiting
+    async def wait_for_current_providers():
+        await until(list_responders, lambda names: names == set(providers))
 
-        await until(report, lambda missing: not missing)
+    async def stop_provider(name):
+        provider = providers.pop(name)
+        if protocol == "tri":
+            # A Triple provider shuts down as soon as it has deregistered, and never answers a call that
+            # arrives at that moment. Wait until the consumer has dropped it, as a pod's drain does.
+            await provider.do("deregister")
+            await wait_for_current_providers()
+        await provider.close()
 
     async def replace_bridge():
         sides.bridges.append(await sides.start_bridge())
@@ -91,12 +97,11 @@ async def test_no_call_fails_during_rolling_updates_of_the_providers_and_the_bri
 
     for n in range(replicas):
         providers[f"new-{n}"], _ = await asyncio.gather(start_provider(f"new-{n}"), replace_bridge())
-        await wait_for_responses(f"new-{n}")
-        await asyncio.gather(providers.pop(f"old-{n}").close(), replace_bridge())
-    await wait_for_responses(*providers)
+        await wait_for_current_providers()
+        await asyncio.gather(stop_provider(f"old-{n}"), replace_bridge())
     for registry in sides.registries:
         await registry.wait_for_native_instances("greeter", lambda instances: len(instances) == replicas)
-    await wait_for_responses(*providers)
+    await wait_for_current_providers()
 
 
 async def test_consumers_find_an_interface_that_different_applications_provide_on_each_side(sides):

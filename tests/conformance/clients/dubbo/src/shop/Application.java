@@ -21,7 +21,9 @@ import java.util.concurrent.TimeUnit;
 import org.apache.dubbo.config.ReferenceConfig;
 import org.apache.dubbo.config.ServiceConfig;
 import org.apache.dubbo.config.bootstrap.DubboBootstrap;
+import org.apache.dubbo.registry.client.metadata.ServiceInstanceMetadataUtils;
 import org.apache.dubbo.rpc.RpcContext;
+import org.apache.dubbo.rpc.model.ApplicationModel;
 
 public class Application {
     private static final ObjectMapper JSON = new ObjectMapper();
@@ -66,6 +68,9 @@ public class Application {
                 return true;
             case "report":
                 return report();
+            case "deregister":
+                ServiceInstanceMetadataUtils.unregisterMetadataAndInstance(ApplicationModel.defaultModel());
+                return true;
             case "close":
                 DubboBootstrap.getInstance().stop();
                 return true;
