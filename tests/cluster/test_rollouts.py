@@ -181,7 +181,8 @@ async def test_pods_without_instances_are_judged_by_kubernetes_and_ctrl_c_reache
         await terminal.shows("may still be active")
         assert await terminal.process.wait() == 130
 
-    # A pod without probes looks healthy between two crashes, so it may have crashed again since the rollback.
+    # A pod without probes looks healthy between crashes. The pod that crashed may therefore have passed the
+    # check after the rollback and then crashed again. Wait for it to recover before the next rollout.
     wait_until(
         lambda: {c["health"] for c in fleet.list_clients()} == {"healthy"}, what="every pod is healthy"
     )

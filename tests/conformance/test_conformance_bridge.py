@@ -74,7 +74,10 @@ async def test_no_call_fails_during_rolling_updates_of_the_providers_and_the_bri
     await consumer.do("keep_calling")
 
     async def list_responders():
-        """Return the providers that have responded since the last call, and fail if any call has failed."""
+        """Make 30 calls and return the providers that have responded since the previous report.
+
+        Fail the test if any call has failed, including the calls made in the background.
+        """
         calls = await consumer.do("call", times=30)
         assert calls["failures"] == {}
         return set(calls["responses"])
@@ -85,8 +88,9 @@ async def test_no_call_fails_during_rolling_updates_of_the_providers_and_the_bri
     async def stop_provider(name):
         provider = providers.pop(name)
         if protocol == "tri":
-            # A Triple provider shuts down as soon as it has deregistered, and never answers a call that
-            # arrives at that moment. Wait until the consumer has dropped it, as a pod's drain does.
+            # When a Triple provider is stopped, it deregisters and immediately shuts down. A call that
+            # arrives at that moment never receives a response. To imitate a pod being drained,
+            # deregister the provider first and wait until the consumer stops calling it.
             await provider.do("deregister")
             await wait_for_current_providers()
         await provider.close()
