@@ -1,7 +1,5 @@
 """Run benchmarks, print the results, and save them in build/benchmarks."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import signal

@@ -3,8 +3,6 @@
 Each checkout runs its own benchmarks in its own virtual environment, so their layouts can differ.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

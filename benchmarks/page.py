@@ -5,22 +5,18 @@ the tables use from ``build/benchmarks`` to ``docs/figures``, then replaces ever
 ``<!-- table: NAME -->`` marker and the next ``<!-- end -->``. ``NAME`` is a key of :data:`TABLES`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import statistics
 import textwrap
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 from benchmarks.fleet import deployment, publish
 from benchmarks.harness import machine
 from benchmarks.harness.process import ROOT
 from benchmarks.harness.report import number
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 PAGE: Final = ROOT / "docs" / "reference" / "benchmarks.md"
 MEASURED: Final = ROOT / "build" / "benchmarks"

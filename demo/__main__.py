@@ -1,7 +1,5 @@
 """Entry point of ``make demo``. Set ``DEMO_SECONDS`` to stop automatically after that many seconds."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,18 +4,14 @@ The demo runs a registry, two instances of ``orders`` with a sidecar each, and a
 Each process uses its usual port if that port is available, and any free port otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Self
+from pathlib import Path
+from typing import Self
 
 import aiohttp
 
 from demo.processes import Process, console_script, free_port
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 START_TIMEOUT = 20.0
 """Seconds to wait for the registry and the caller's sidecar to start."""

@@ -1,7 +1,5 @@
 """The sample application, an HTTP server that responds with the name of its instance."""
 
-from __future__ import annotations
-
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 

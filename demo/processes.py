@@ -1,18 +1,13 @@
 """Manages the demo's child processes and makes sure that they exit when the demo does."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import signal
 import socket
 import sys
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 STOP_GRACE = 5.0
 """Seconds to wait after SIGTERM before killing a process."""

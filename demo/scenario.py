@@ -4,19 +4,15 @@ In each round, the scenario freezes one instance, waits for the registry to mark
 and then resumes it. Meanwhile, the caller keeps sending requests through its sidecar's proxy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, deque
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import aiohttp
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from demo.deployment import Deployment
+from demo.deployment import Deployment
 
 CALM = 5.0
 """Seconds of normal operation before each round."""

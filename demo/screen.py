@@ -1,22 +1,16 @@
 """Displays the demo as a live dashboard on a terminal, or as plain lines if the output is redirected."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
-from typing import TYPE_CHECKING
 
-from rich.console import Console, Group
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-
-    from demo.deployment import Deployment
-    from demo.scenario import Scenario
+from demo.deployment import Deployment
+from demo.scenario import Scenario
 
 REFRESH = 0.25
 LINES_EVERY = 5.0

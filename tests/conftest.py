@@ -1,18 +1,13 @@
 """Hooks and fixtures that apply to every test suite."""
 
-from __future__ import annotations
-
 import gc
 import os
 import tempfile
+from collections.abc import Generator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from tests.support.timeouts import FACTOR
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -6,8 +6,6 @@ not parse, validate, or audit the request, and it keeps no history. Each request
 Run it as ``python -m benchmarks.baselines.durable_server PORT FILE``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sqlite3

@@ -4,8 +4,6 @@ Run it as ``python -m benchmarks.baselines.grpc_server PORT BYTES``. It implemen
 Nacos, but does not parse the messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

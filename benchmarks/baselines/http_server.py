@@ -13,8 +13,6 @@ The first byte of a WebSocket frame selects the action:
 With ``follow``, the server also relays the broadcasts of the baseline server on that port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -4,8 +4,6 @@ Run it as ``python -m benchmarks.baselines.kopf_operator KUBECONFIG PORT``. It u
 and responds on the port while it is running.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -3,8 +3,6 @@
 Run it as ``python -m benchmarks.baselines.reverse_proxy PORT UPSTREAM_PORT``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -3,29 +3,23 @@
 It needs an otherwise unused cluster in ``KUBECONFIG``, because the operator watches all namespaces.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 import os
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.capacity.clients import call, expect_rejection, make_text, run_for_each, wait_until
 from benchmarks.capacity.processes import TIMEOUT, ChartRegistry, Peaks, scratch_directory
 from benchmarks.harness import machine
-from benchmarks.harness.chart import Chart
+from benchmarks.harness.chart import Chart, Workload
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Process, Skipped, free_port
 from benchmarks.harness.report import Result, once
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_registry.configs.core.size_accounting import RECORD_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from benchmarks.harness.chart import Workload
-    from benchmarks.harness.comparison import Options
 
 CONFIG_MAP_BYTES: Final = 1_000_000
 

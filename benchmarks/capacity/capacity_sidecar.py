@@ -3,11 +3,9 @@
 In a pod, the cache directory and the mounted files are on a tmpfs, so they count toward the memory limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.capacity.clients import (
     call,
@@ -20,12 +18,10 @@ from benchmarks.capacity.clients import (
 from benchmarks.capacity.processes import Peaks, read_settings, scratch_directory
 from benchmarks.harness import sample_instances
 from benchmarks.harness.chart import MIB, Chart
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Registry, Sidecar
 from benchmarks.harness.report import Result, Row, once
 from rollbook_common.configs.mount_options import MAX_CONFIG_FILES
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 FILE_BYTES: Final = MIB
 

@@ -1,33 +1,26 @@
 """Clients that fill a registry to its limits, and check that it rejects the next item for each limit."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
 import json
 import random
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
 
 import aiohttp
 import msgspec
 
-from benchmarks.capacity.processes import TIMEOUT
+from benchmarks.capacity.processes import TIMEOUT, ChartRegistry
 from benchmarks.clients import web_socket
 from benchmarks.clients.http_load import request
 from benchmarks.harness import sample_instances
 from benchmarks.nacos.nacos_grpc import connect_client, encode_request
-from rollbook import protocol
+from rollbook import Entry, protocol
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.configs.core.size_accounting import RECORD_BYTES
 from rollbook_registry.naming.model.metadata_size import metadata_size
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from benchmarks.capacity.processes import ChartRegistry
-    from rollbook import Entry
 
 CONCURRENCY: Final = 50
 SUBSCRIPTIONS: Final = 3

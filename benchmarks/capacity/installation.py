@@ -4,20 +4,16 @@
 ``capacity_etcd``, which this module implements, and ``capacity_sidecar`` and ``capacity_operator``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.capacity.clients import SUBSCRIPTIONS, Clients, read_metric, wait_until
 from benchmarks.capacity.processes import ChartEtcd, ChartRegistry, Peaks, scratch_directory
 from benchmarks.harness.chart import MIB, Chart
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, once
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 CONTENT_FACTOR: Final = 1.3
 """The target for configurations alone is the idle size plus this multiple of their content."""

@@ -1,7 +1,5 @@
 """Starts the registry and etcd as the chart does, and records the peak memory and disk use of processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets
@@ -9,17 +7,13 @@ import subprocess
 import tempfile
 import threading
 import tomllib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 from benchmarks.harness import etcd, machine
-from benchmarks.harness.chart import MIB
+from benchmarks.harness.chart import MIB, Workload
 from benchmarks.harness.process import ROOT, Process, free_port
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from benchmarks.harness.chart import Workload
 
 TIMEOUT: Final = 900.0
 SAMPLE_INTERVAL: Final = 0.02

@@ -4,19 +4,15 @@
 send it. The flow-control windows start at their maximum size, so the client never has to update them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
+import ssl
 import struct
-from typing import TYPE_CHECKING, Final, Self, cast
+from collections.abc import Callable
+from typing import Final, Self, cast
 
 from hpack import Encoder
 from hpack.struct import NeverIndexedHeaderTuple
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable
 
 START_TIMEOUT: Final = 60.0
 

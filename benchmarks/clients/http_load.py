@@ -4,15 +4,11 @@ To keep the server the bottleneck, it sends pre-encoded requests and parses only
 response. Results include the CPU usage of both sides, so that this can be verified.
 """
 
-from __future__ import annotations
-
 import asyncio
+import ssl
 import urllib.request
-from typing import TYPE_CHECKING, Final, cast
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Iterator
+from collections.abc import Iterator
+from typing import Final, cast
 
 CONNECTIONS: Final = 32
 TIMEOUT: Final = 120.0

@@ -1,17 +1,13 @@
 """A minimal WebSocket client (RFC 6455) that is cheap enough to run thousands of sessions."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os
-from typing import TYPE_CHECKING, Final, cast
+import ssl
+from collections.abc import Callable, Mapping
+from typing import Final, cast
 
 from rollbook.protocol import MSGPACK_SUBPROTOCOL
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Mapping
 
 _MASK: Final = bytes.fromhex("37fa213d")
 _CLOSE: Final = 0x8

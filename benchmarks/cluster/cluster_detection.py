@@ -5,15 +5,14 @@ the API server. Their timestamps are compared, so this machine must be the clust
 a cluster with Rollbook installed, run ``make cluster`` and then ``eval "$(python -m clusters env)"``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 import time
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import aiohttp
 
@@ -24,12 +23,8 @@ from benchmarks.cluster.installed_chart import (
     random_namespace,
     run_kubectl,
 )
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, Spread
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from benchmarks.harness.comparison import Options
 
 SERVICE: Final = "bench-orders"
 REPLICAS: Final = 4

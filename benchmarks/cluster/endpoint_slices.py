@@ -4,24 +4,20 @@ It needs the cluster of ``KUBECONFIG``, but no nodes. The Services are headless 
 endpoints. One watch in this process observes both the operator's slices and the baseline's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import statistics
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from benchmarks.cluster.pod_setup import NAMESPACE, Operator, temporary_namespace, until
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Registry, Skipped
 from benchmarks.harness.report import Result, Row, Spread, once
 from rollbook import Client, Entry
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 SLICES: Final = f"/apis/discovery.k8s.io/v1/namespaces/{NAMESPACE}/endpointslices"
 SERVICE_LABEL: Final = "kubernetes.io/service-name"

@@ -1,19 +1,15 @@
 """Shared setup for the benchmarks that run real pods in a cluster in which Rollbook is installed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 import os
 import secrets
 import shutil
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from typing import Any
 
 from benchmarks.harness.process import Skipped
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 Json = dict[str, Any]
 

@@ -1,16 +1,12 @@
 """Creates Kubernetes nodes that are simulated by kwok."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator, Iterable
+from typing import Any, Final
 
 from rollbook_common.kubernetes.kubernetes_api import MERGE_PATCH, KubeApi, KubeError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable
 
 KWOK: Final = {"type": "kwok"}
 """The label of the nodes that kwok simulates."""

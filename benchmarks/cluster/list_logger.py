@@ -3,8 +3,6 @@
 Each line is a JSON array of the Unix time and an object that maps pod UIDs to their health.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import sys

@@ -3,15 +3,14 @@
 ``KUBECONFIG`` must point to an otherwise unused cluster that runs kwok.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import sys
 import time
+from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import aiohttp
 
@@ -20,9 +19,6 @@ from benchmarks.harness import machine
 from benchmarks.harness.process import Process, Registry, Skipped, free_port, responds_ok
 from rollbook.client import Client
 from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
 
 NAMESPACE: Final = "rollbook-bench"
 PODS: Final = f"/api/v1/namespaces/{NAMESPACE}/pods"

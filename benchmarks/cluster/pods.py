@@ -5,26 +5,29 @@ individual pods, this process acts as the kubelet of a node that kwok does not m
 Kubernetes watch in this process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from benchmarks.cluster import pod_setup
 from benchmarks.cluster.kwok_nodes import create_objects
-from benchmarks.cluster.pod_setup import NAMESPACE, PODS, SidecarTracker, pod_template, run_trackers, until
+from benchmarks.cluster.pod_setup import (
+    NAMESPACE,
+    PODS,
+    PodBenchmark,
+    PodTracker,
+    SidecarTracker,
+    pod_template,
+    run_trackers,
+    until,
+)
 from benchmarks.harness import machine
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Sidecar
 from benchmarks.harness.report import Result, Row, once
-from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH
-
-if TYPE_CHECKING:
-    from benchmarks.cluster.pod_setup import PodBenchmark, PodTracker
-    from benchmarks.harness.comparison import Options
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
+from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeApi
 
 COUNT: Final = int(os.environ.get("ROLLBOOK_BENCH_PODS", "5000"))
 NODES: Final = tuple(f"{NAMESPACE}-{n}" for n in range(50))

@@ -4,21 +4,16 @@ The baseline for the subscriber is a Kubernetes watch, and the baseline for the 
 operator that watches the same pods.
 """
 
-from __future__ import annotations
-
 import os
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from benchmarks.cluster import pod_setup
 from benchmarks.cluster.kwok_nodes import KWOK
-from benchmarks.cluster.pod_setup import MANAGED, NAMESPACE, pod_template, until
+from benchmarks.cluster.pod_setup import MANAGED, NAMESPACE, PodBenchmark, pod_template, until
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, once
 from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH
-
-if TYPE_CHECKING:
-    from benchmarks.cluster.pod_setup import PodBenchmark
-    from benchmarks.harness.comparison import Options
 
 REPLICAS: Final = int(os.environ.get("ROLLBOOK_BENCH_REPLICAS", "1000"))
 UNAVAILABLE: Final = REPLICAS // 10

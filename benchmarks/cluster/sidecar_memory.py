@@ -8,12 +8,10 @@ set that is neither kernel memory nor files.
 To set up a cluster, run ``make cluster`` and then ``eval "$(python -m clusters env)"``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.cluster.installed_chart import (
     Json,
@@ -22,11 +20,9 @@ from benchmarks.cluster.installed_chart import (
     random_namespace,
     run_kubectl,
 )
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 PODS_PER_SETUP: Final = 3
 SERVICES: Final = 100

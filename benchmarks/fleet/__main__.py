@@ -14,13 +14,13 @@ With --replicated, several replicas share the server's core, and go through roll
 and continuous deployments.
 """
 
-from __future__ import annotations
-
+import argparse
 import itertools
 import logging
 import signal
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final
 
 import uvloop
 
@@ -33,10 +33,6 @@ from benchmarks.harness import etcd, machine, network
 from benchmarks.harness.report import number
 from benchmarks.peers.servers import install_r_nacos
 from rollbook_common.program.system_resources import raise_descriptor_limit
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable, Coroutine, Mapping
 
 SAVED_OPTIONS: Final = ("downtime", "patience", "watch", "setting", "idle", "duration", "interval")
 

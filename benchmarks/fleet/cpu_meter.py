@@ -1,7 +1,5 @@
 """Measures the CPU use of another process more precisely than ``/proc``, which counts in steps of 10 ms."""
 
-from __future__ import annotations
-
 import time
 
 

@@ -1,23 +1,18 @@
 """Measures what it costs one server to replace the pods of a service that the whole fleet calls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
 import statistics
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from typing import Any, Final
 
 from benchmarks.fleet.cpu_meter import CpuMeter
+from benchmarks.fleet.installation import Installation
+from benchmarks.fleet.load import Generator
 from benchmarks.fleet.replacement import PodReplacer
 from benchmarks.harness import machine
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-
-    from benchmarks.fleet.installation import Installation
-    from benchmarks.fleet.load import Generator
 
 SINGLE_REPLACEMENTS: Final = 5
 PAUSE_SECONDS: Final = 1.5

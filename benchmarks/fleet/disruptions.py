@@ -1,23 +1,19 @@
 """Restarts replicas, kills them, or replaces pods, and records what the pods and the kubelet observe."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json
 import math
 import statistics
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.fleet.cpu_meter import CpuMeter
 from benchmarks.fleet.deployment import DELIVERY_TIMEOUT
 from benchmarks.fleet.installation import Probes
+from benchmarks.fleet.replacement import PodReplacer
+from benchmarks.fleet.stateful_set import StatefulSet
 from benchmarks.harness.process import ROOT
-
-if TYPE_CHECKING:
-    from benchmarks.fleet.replacement import PodReplacer
-    from benchmarks.fleet.stateful_set import StatefulSet
 
 ROLLING_RESTART: Final = "rolling-restart"
 REPLICA_LOSS: Final = "replica-loss"

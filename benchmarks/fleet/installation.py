@@ -1,15 +1,14 @@
 """The server side of each setup: a restartable server, its credentials, the operator, and the kubelet."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
 import sys
 import tempfile
 import time
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import aiohttp
 import msgspec
@@ -17,17 +16,13 @@ from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.network.certificates import LOOPBACK, Authority
 
 from benchmarks.fleet import load
+from benchmarks.fleet.load import Generator, Pod
 from benchmarks.fleet.registry_program import URL_VARIABLE
 from benchmarks.harness.process import Registry, free_port
 from benchmarks.peers.servers import RNacos
 from rollbook import Client, events, timeouts
+from rollbook.model import Entry
 from rollbook_common.kubernetes import pod_report_format
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-
-    from benchmarks.fleet.load import Generator, Pod
-    from rollbook.model import Entry
 
 SETUPS: Final = {
     "production": "Relay, TLS, tokens, sessions, and operator",

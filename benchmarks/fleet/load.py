@@ -24,22 +24,18 @@ The publish benchmark uses a third profile, ``reader``, whose pods have only a c
 a notification, a reader listens, reads the configuration that has changed, and listens again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib
 import json
 import subprocess
 import tempfile
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from benchmarks.harness import machine
 from benchmarks.harness.process import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping, Sequence
 
 PROGRAM: Final = ROOT / "build" / "fleet-generator"
 PROFILES: Final = ("spring", "dubbo")

@@ -1,12 +1,11 @@
 """Starts the servers and the fleet for each kind of run, and collects the result."""
 
-from __future__ import annotations
-
+import argparse
 import asyncio
 import dataclasses
 import statistics
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from benchmarks.fleet import deployment, disruptions
 from benchmarks.fleet.cpu_meter import CpuMeter
@@ -15,10 +14,6 @@ from benchmarks.fleet.replacement import PodReplacer
 from benchmarks.fleet.restart import restart_server
 from benchmarks.fleet.stateful_set import open_stateful_set
 from benchmarks.harness import machine, process
-
-if TYPE_CHECKING:
-    import argparse
-
 
 OUT: Final = process.ROOT / "build" / "benchmarks"
 

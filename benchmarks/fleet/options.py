@@ -1,7 +1,5 @@
 """The command line of the fleet benchmark."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from typing import Final

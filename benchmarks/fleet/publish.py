@@ -1,26 +1,20 @@
 """Measures what it costs one server to deliver a configuration that the whole fleet listens to."""
 
-from __future__ import annotations
-
+import argparse
 import asyncio
 import hashlib
 import json
 import random
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import aiohttp
 
 from benchmarks.fleet import deployment, load, timed_registry
 from benchmarks.fleet.cpu_meter import CpuMeter
-from benchmarks.fleet.installation import open_installation
+from benchmarks.fleet.installation import Installation, open_installation
 from benchmarks.harness import machine
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Mapping
-
-    from benchmarks.fleet.installation import Installation
 
 SIZES: Final = {"small": 50_000, "large": 500_000}
 LISTENERS: Final = 20

@@ -1,7 +1,5 @@
 """Runs a registry that verifies tokens with a fake Kubernetes API server."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

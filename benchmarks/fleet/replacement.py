@@ -1,16 +1,12 @@
 """Replaces the pods of a running fleet as a rolling update does."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.fleet import load
+from benchmarks.fleet.installation import Installation
 from rollbook_common.kubernetes.pod_report_format import ReportedState
-
-if TYPE_CHECKING:
-    from benchmarks.fleet.installation import Installation
 
 STEP_SECONDS: Final = 0.5
 """The pause between a step of an application and the operator's next report, or the other way around.

@@ -1,17 +1,12 @@
 """Restarts a server among a running fleet, and records what the pods and the kubelet observe."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time
-from typing import TYPE_CHECKING
 
+from benchmarks.fleet.installation import Installation
+from benchmarks.fleet.load import Generator
 from benchmarks.harness import machine
-
-if TYPE_CHECKING:
-    from benchmarks.fleet.installation import Installation
-    from benchmarks.fleet.load import Generator
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -1,17 +1,13 @@
 """Merges new runs into the result files."""
 
-from __future__ import annotations
-
 import itertools
 import json
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from benchmarks.fleet import disruptions, load
 from benchmarks.fleet.installation import SETUPS
 from benchmarks.fleet.stateful_set import DEFAULT_REPLICAS
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def save_run(path: Path, run: dict[str, Any]) -> None:

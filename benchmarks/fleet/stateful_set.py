@@ -15,8 +15,6 @@ The quotas apply only after the fleet has started. A restarted replica receives 
 port, so it loads Python's modules at full speed but catches up with its peers under the quota.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib
@@ -27,22 +25,18 @@ import socket
 import subprocess
 import tempfile
 import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import yaml
 
 from benchmarks.fleet.installation import Installation, Probes, format_endpoints
+from benchmarks.fleet.load import Generator
 from benchmarks.harness import machine
 from benchmarks.harness.cpu_quota import open_cpu_quota
 from benchmarks.harness.etcd import Etcd
-from benchmarks.harness.process import ROOT, free_port
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-
-    from benchmarks.fleet.load import Generator
-    from benchmarks.harness.process import Registry
+from benchmarks.harness.process import ROOT, Registry, free_port
 
 DEFAULT_REPLICAS: Final = 3
 SETTLE_TIMEOUT: Final = 180.0

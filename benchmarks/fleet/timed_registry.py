@@ -4,8 +4,6 @@ A pause is the CPU time that the process uses between two ticks of a timer, so i
 processes take. Probes from outside would also measure the load generator's busy core.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,22 +1,18 @@
 """The resident memory of each program, both idle and loaded with data."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.clients.http_load import get
 from benchmarks.harness import machine, sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import BaselineServer, Process, Registry, Sidecar
 from benchmarks.harness.report import Result, Row, Spread, spread
 from benchmarks.registry.session_beats import Publisher
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 ROUNDS: Final = 3
 SETTLE_SECONDS: Final = 0.5

@@ -1,24 +1,19 @@
 """The time from starting a process until its first successful response."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from benchmarks.clients.http_load import get
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import BaselineServer, Process, Registry, Sidecar
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.registry.session_beats import Publisher
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from benchmarks.harness.comparison import Options
 
 ROUNDS: Final = 8
 SNAPSHOT_ROUNDS: Final = 3

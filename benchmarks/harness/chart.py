@@ -1,7 +1,5 @@
 """Renders the Helm chart, so that benchmarks use its flags and limits instead of copies of them."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json
@@ -14,6 +12,7 @@ import yaml
 from benchmarks.harness.process import ROOT, Skipped
 from rollbook_operator.core.quantities import parse_quantity
 from rollbook_operator.webhook.core.injection import InjectedSidecarSettings, inject_sidecar
+lazy from clusters.testbed import Testbed
 
 MIB: Final = 1024 * 1024
 
@@ -23,8 +22,6 @@ def find_helm() -> str:
     if found := shutil.which("helm"):
         return found
     with contextlib.suppress(ImportError):
-        from clusters.testbed import Testbed  # noqa: PLC0415  # only needed if Helm is not installed
-
         if (program := Testbed().bin_dir / "helm").exists():
             return str(program)
     raise Skipped("Helm is neither on the PATH nor among the programs of the test cluster")

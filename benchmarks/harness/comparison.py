@@ -1,17 +1,12 @@
 """Measures Rollbook and its baseline in interleaved rounds, so that background noise affects both."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Callable
+from typing import Final, Protocol
 
 from benchmarks.harness.report import Row, Spread, spread
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 WARM_UP_SECONDS: Final = 0.5
 """The duration of each side's first round, whose result is discarded."""

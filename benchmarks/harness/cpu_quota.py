@@ -1,16 +1,12 @@
 """Limits a process to a fraction of a core with a control group, which requires root privileges."""
 
-from __future__ import annotations
-
 import contextlib
 import os
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.harness.process import Skipped
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 PERIOD_MICROSECONDS: Final = 10_000
 """A short period makes the process behave as on a slower core. The default of 100 ms would add pauses."""

@@ -3,8 +3,6 @@
 The registry still freezes the objects created during startup and records collection pauses.
 """
 
-from __future__ import annotations
-
 import gc
 from typing import Self
 

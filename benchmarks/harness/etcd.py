@@ -1,7 +1,5 @@
 """Runs a three-member etcd cluster on loopback, with its data on disk."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile
@@ -9,6 +7,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from benchmarks.harness.process import Process, Skipped, free_port
+lazy from clusters.testbed import Testbed
 
 MEMBERS: Final = 3
 
@@ -18,8 +17,6 @@ def program() -> str:
     if found := shutil.which("etcd"):
         return found
     with contextlib.suppress(ImportError):
-        from clusters.testbed import Testbed  # noqa: PLC0415  # only needed without an installed etcd
-
         return str(Testbed().etcd())
     raise Skipped("etcd is not installed; run the benchmark with `make bench`, which compiles it")
 

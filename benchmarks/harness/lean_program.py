@@ -4,8 +4,6 @@ structlog imports ``rich`` and ``greenlet`` if they are installed, which costs 3
 sidecar's startup time.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 

@@ -1,7 +1,5 @@
 """Pins processes to cores, describes the machine, and reads CPU and memory usage."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import os
@@ -9,11 +7,9 @@ import platform
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Any, Final
 
 BUSY: Final = 0.15
 """A result is marked as busy if other processes used more than this many cores on average."""

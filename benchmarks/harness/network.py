@@ -1,7 +1,5 @@
 """Isolates a benchmark from the machine's network."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Final, NoReturn

@@ -1,7 +1,5 @@
 """Starts and stops the processes under test, which run on the server's core and listen on free ports."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -10,13 +8,11 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final, Self
+from typing import IO, Final, Self
 
 from benchmarks.harness import machine
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 START_TIMEOUT: Final = 60.0
 STOP_GRACE: Final = 5.0

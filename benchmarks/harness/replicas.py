@@ -1,21 +1,17 @@
 """Runs several registry replicas, which share the server's core."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 import re
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from benchmarks.clients.http_load import get
 from benchmarks.harness import sample_instances
 from benchmarks.harness.process import Registry, free_port
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 COUNT: Final = 3
 BATCH_SIZE: Final = 5000

@@ -1,17 +1,13 @@
 """Formats benchmark results and their baselines as text tables and as JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import statistics
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
 from benchmarks.harness import machine
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 
 @dataclasses.dataclass(frozen=True)

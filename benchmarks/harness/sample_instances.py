@@ -1,7 +1,5 @@
 """Sample instances for benchmarks, and the HTTP requests that register and renew them."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -6,8 +6,6 @@ and cumulative time to OUT, followed by the hottest lines. Time in C code is att
 SIGUSR2 discards the samples collected so far.
 """
 
-from __future__ import annotations
-
 import atexit
 import collections
 import itertools
@@ -15,10 +13,8 @@ import runpy
 import signal
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from types import CodeType, FrameType
+from types import CodeType, FrameType
+from typing import Final
 
 INTERVAL: Final = 0.001
 MAX_TABLE_ROWS: Final = 45

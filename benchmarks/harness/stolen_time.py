@@ -5,8 +5,6 @@ A late wakeup means that the host gave the core to another guest. This works onl
 real-time priority (``chrt --rr 1``).
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import json
@@ -15,12 +13,10 @@ import signal
 import subprocess
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from benchmarks.harness import machine
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 SLEEP: Final = 0.0005
 LATE: Final = 0.00025

@@ -4,26 +4,21 @@ Half of the instances start on each side. Every service has instances on both si
 subscription, an import, and an export.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from typing import Final
 
 import msgspec
 
 from benchmarks.harness import machine, sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Process, Registry, free_port
 from benchmarks.harness.report import Result, Row, Spread, once
 from rollbook import Client, events
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from benchmarks.harness.comparison import Options
 
 SERVICE_COUNTS: Final = (1_000, 10_000)
 INSTANCES_PER_SIDE: Final = 5

@@ -5,13 +5,13 @@ fetches the new content. A change therefore takes three round trips after the pu
 same number of round trips with payloads of the same size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from benchmarks.clients.grpc_client import GrpcClient
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.nacos.nacos_grpc import (
     CONNECT_BATCH_SIZE,
@@ -25,10 +25,6 @@ from benchmarks.registry.configs import TEXT_BYTES, make_text
 from benchmarks.registry.push_latency import percentile
 from rollbook.model.configs import compute_md5
 from rollbook_common.nacos import payload
-
-if TYPE_CHECKING:
-    from benchmarks.clients.grpc_client import GrpcClient
-    from benchmarks.harness.comparison import Options
 
 SIZES: Final = ((1, 300), (100, 30))
 """Pairs of the number of listeners and the total number of changes per side."""

@@ -5,28 +5,23 @@ in flight at a time, and subscribers acknowledge every push. The baseline broadc
 size to the same number of streams and reads their acknowledgments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json
+import ssl
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 from benchmarks.clients.grpc_client import GrpcClient
 from benchmarks.harness import machine, sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Process, Registry, free_port
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.registry.push_latency import percentile
 from rollbook_common.nacos import payload
 from rollbook_common.nacos.payload import Payload
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Sequence
-
-    from benchmarks.harness.comparison import Options
 
 SERVICE: Final = "orders"
 TIMEOUT: Final = 120.0

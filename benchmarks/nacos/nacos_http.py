@@ -3,23 +3,17 @@
 The requests are modeled on captured traffic from version 1.4.8 of the Nacos Java client.
 """
 
-from __future__ import annotations
-
 import itertools
 import uuid
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 from urllib.parse import urlencode
 
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, get
 from benchmarks.harness import sample_instances
 from benchmarks.harness.comparison import Options, Side, compare
 from benchmarks.harness.process import BaselineServer, Registry
-from benchmarks.harness.report import Result
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from benchmarks.harness.report import Row
+from benchmarks.harness.report import Result, Row
 
 INSTANCES: Final = 1000
 SIZES: Final = (10, 100)

@@ -5,8 +5,6 @@ client does. Only one change is in flight at a time. The baseline is a process t
 datagram to each subscriber.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json
@@ -14,18 +12,15 @@ import math
 import socket
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from benchmarks.clients.http_load import HttpLoad
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Process, Registry, free_port
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.nacos.nacos_http import poll, registration
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from benchmarks.harness.comparison import Options
 
 SUBSCRIBERS: Final = 1000
 INSTANCES: Final = 10

@@ -5,8 +5,6 @@ noise affects all servers, and memory is measured on freshly started servers. Ev
 network namespace. To publish the results, run ``python -m benchmarks.page``.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -16,8 +14,9 @@ import os
 import signal
 import sys
 import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import uvloop
 
@@ -32,9 +31,6 @@ from benchmarks.peers.grpc_requests import OPERATIONS, RelayedRegistry, measure_
 from benchmarks.peers.requests import CONFIGS, Requests, make_nacos_requests, make_native_requests
 from benchmarks.peers.subscribers import ConfigListener, Subscribers
 from rollbook_common.program.system_resources import raise_descriptor_limit
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 OUT: Final = process.ROOT / "build" / "benchmarks"
 PARTS: Final = ("grpc", "http", "memory")

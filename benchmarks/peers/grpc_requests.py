@@ -1,7 +1,5 @@
 """The gRPC requests for comparing registries, which the fleet's load generator sends and checks."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from pathlib import Path

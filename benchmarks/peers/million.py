@@ -5,19 +5,14 @@ To expose periodic pauses, the benchmark scrapes the metrics once during the loo
 full garbage collection at least once a minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from benchmarks.clients.http_load import HttpLoad, get
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from benchmarks.peers.requests import Requests
+from benchmarks.peers.requests import Requests
 
 SETTINGS: Final = {
     "ROLLBOOK_COLLECT_INTERVAL": "25s",  # under load, a full collection runs every 50 seconds

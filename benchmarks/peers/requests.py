@@ -3,19 +3,15 @@
 To keep the load generator fast, each request is encoded once as a template with fixed-width placeholders.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
 from benchmarks.clients.http_load import request
 from benchmarks.harness.sample_instances import METADATA, PER_SERVICE, PORT
 from benchmarks.nacos import nacos_http
 from benchmarks.registry.configs import make_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 CONFIGS: Final = 100
 

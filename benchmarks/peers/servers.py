@@ -4,8 +4,6 @@ The peers use their default settings, except for long heartbeat timeouts and the
 match Rollbook's settings in the comparison.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,14 +1,14 @@
 """Nacos gRPC clients that measure the latency of instance and configuration changes."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json
 import re
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
+from benchmarks.clients.grpc_client import GrpcClient
 from benchmarks.harness import sample_instances
 from benchmarks.nacos.nacos_grpc import (
     CONNECT_BATCH_SIZE,
@@ -20,11 +20,6 @@ from benchmarks.nacos.nacos_grpc import (
 from benchmarks.registry.configs import make_text
 from rollbook.model.configs import compute_md5
 from rollbook_common.nacos.payload import decode_payload
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from benchmarks.clients.grpc_client import GrpcClient
 
 WARM_UP: Final = 4
 """The number of unmeasured changes before the first round."""

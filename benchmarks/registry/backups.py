@@ -4,8 +4,6 @@ The backup shares the registry's core. Two backups run in a row, because only th
 to compare with. The baseline is a bare server on the same core, which is called at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -14,11 +12,13 @@ import os
 import random
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.clients.http_load import HttpLoad
 from benchmarks.harness import machine
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.etcd import Etcd
 from benchmarks.harness.process import BaselineServer, Registry
 from benchmarks.harness.report import Result, Row, once
@@ -37,15 +37,9 @@ from rollbook_registry.configs.core.records import (
 )
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.encryption import KEY_BYTES
-from rollbook_registry.storage.core.interface import split_into_batches
+from rollbook_registry.storage.core.interface import KeyChange, split_into_batches
 from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.tools.records.places import open_place
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from benchmarks.harness.comparison import Options
-    from rollbook_registry.storage.core.interface import KeyChange
 
 STORED_BYTES: Final = 200 * 2**20
 SMALL_BYTES: Final = 5000

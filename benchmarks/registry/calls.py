@@ -7,34 +7,29 @@ A call is counted if either the caller or the called function is part of Rollboo
 library do not affect the result. Calls in the threads that write to disk are included.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import io
 import sys
 import tempfile
 import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from types import FrameType
+from typing import Any, Final
 
 from tests.support.nacos.grpc_client import connected
 from tests.support.registry.catalog import a_ref, an_entry
 from tests.support.registry.servers import starter
 
 from benchmarks.harness import process
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, once
 from rollbook import protocol
 from rollbook_common.program.logs import configure_logging
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-    from types import FrameType
-
-    from benchmarks.harness.comparison import Options
-
-    Operation = Callable[[int], Awaitable[object]]
-    """Sends one request. The argument is the number of the repetition."""
+type Operation = Callable[[int], Awaitable[object]]
+"""Sends one request. The argument is the number of the repetition."""
 
 REPETITIONS: Final = 32
 """Only the cheapest repetition is reported, because others can include a cache miss or a periodic task."""

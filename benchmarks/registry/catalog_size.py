@@ -4,17 +4,17 @@ This covers commands, merging, digests, change logs, and replication records, bu
 are interleaved, and each is compared with the smallest size in the same round. Rates are per CPU second.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import time
 import tracemalloc
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, Spread, once
 from rollbook.model import Entry, EntryRef
 from rollbook.model.identifiers import LeaseId
@@ -27,11 +27,6 @@ from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from benchmarks.harness.comparison import Options
 
 SIZES: Final = (1_000, 10_000, 100_000)
 SMALLEST: Final = SIZES[0]

@@ -4,17 +4,17 @@ Every instance is always due, so the checker runs at its concurrency limit. The 
 scheduling, evaluating results, and updating metrics.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib
 import random
 import time
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import AsyncIterator
+from typing import Final, Protocol
 
 from prometheus_client import CollectorRegistry
 
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import BaselineServer
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook.model import Entry
@@ -22,14 +22,9 @@ from rollbook.model.records import Check
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.program import logs
 from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
+from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome
 from rollbook_registry.discovery.checks.metrics import CheckMetrics
 from rollbook_registry.discovery.checks.probes import Prober
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from benchmarks.harness.comparison import Options
-    from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome
 
 CONCURRENCY: Final = 100
 """The registry's default number of concurrent checks, which the baseline also uses."""

@@ -4,31 +4,25 @@ Sessions register 100,000 instances in small batches and then update them, while
 pings per second. Latency is measured from each ping's scheduled time to avoid coordinated omission.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
 import re
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 
 from benchmarks.clients.http_load import get
 from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Registry
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.soak.changes import percentile
-from rollbook import protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from benchmarks.harness.comparison import Options
-    from rollbook import Entry
+from rollbook import Entry, protocol
 
 INSTANCES: Final = 100_000
 SESSIONS: Final = 100

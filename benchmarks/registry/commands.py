@@ -4,8 +4,6 @@ The commands are called as the HTTP API calls them, in a complete registry with 
 metrics, journal, and sessions). The baseline uses plain dicts.
 """
 
-from __future__ import annotations
-
 import cProfile
 import gc
 import itertools
@@ -16,13 +14,14 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from benchmarks.harness import process, sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, Spread
-from rollbook.model import EntryRef
+from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.identifiers import ServiceKey, parse_instance_key
 from rollbook_common.api.responses import RegistrationResult
 from rollbook_common.program.logs import configure_logging
@@ -32,10 +31,6 @@ from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.naming.model.leases import http_lease_id
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
-    from rollbook.model import Entry, Instance
 
 BASE_INSTANCES: Final = 10_000
 """The number of instances that stay registered and send heartbeats."""

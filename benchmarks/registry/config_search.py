@@ -3,20 +3,16 @@
 The baseline of each row is the same operation on the smaller catalog, so a ratio of 10 is linear growth.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import aiohttp
 
 from benchmarks.clients.http_load import HttpLoad, request
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Registry
 from benchmarks.harness.report import Result, Row, Spread
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 SMALL: Final = 2000
 LARGE: Final = 20_000

@@ -4,8 +4,6 @@ Each configuration is 5 KB. A publish is a ``PUT`` request whose content is flus
 receives it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools
@@ -13,12 +11,14 @@ import json
 import sqlite3
 import tempfile
 import time
+from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self, cast
+from typing import Any, Final, Self, cast
 
 import aiohttp
 import msgspec
 
+from benchmarks.clients.grpc_client import GrpcClient
 from benchmarks.clients.http_load import HttpLoad, get, request
 from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import machine
@@ -32,11 +32,6 @@ from rollbook import protocol
 from rollbook.model.configs import compute_md5
 from rollbook_common.nacos.payload import decode_payload
 from rollbook_common.program.system_resources import raise_descriptor_limit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
-
-    from benchmarks.clients.grpc_client import GrpcClient
 
 NAME: Final = "app.yaml"
 TEXT_BYTES: Final = 5000

@@ -1,14 +1,13 @@
 """The cost of encryption at rest. The baseline is the same registry without a keys file."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import os
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.clients.http_load import HttpLoad, get, request
 from benchmarks.harness import machine
@@ -27,14 +26,9 @@ from rollbook_registry.configs.core.records import (
 )
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.encryption import KEY_BYTES
-from rollbook_registry.storage.core.interface import MAX_CHANGES
+from rollbook_registry.storage.core.interface import MAX_CHANGES, KeyChange
 from rollbook_registry.storage.encrypted_store import EncryptedStore, read_keys_file
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE, SqliteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_registry.storage.core.interface import KeyChange
 
 STORED_MIB: Final = 200
 STORED_CONFIGS: Final = STORED_MIB * 2**20 // TEXT_BYTES

@@ -1,7 +1,5 @@
 """The throughput of HTTP heartbeats (``PUT .../beat``) for 1,000 instances over keep-alive connections."""
 
-from __future__ import annotations
-
 import itertools
 
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad

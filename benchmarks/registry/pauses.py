@@ -4,8 +4,6 @@ One client looks up a small service every 5 ms throughout. The baseline is a bar
 calls in the same way at the same time, which shows the pauses that the machine itself causes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -14,23 +12,20 @@ import http.client
 import re
 import threading
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import Final
 
 import msgspec
 
 from benchmarks.clients import web_socket
 from benchmarks.clients.http_load import HttpLoad, get
 from benchmarks.harness import machine
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import BaselineServer
 from benchmarks.harness.report import Result, Row, once
 from benchmarks.nacos.nacos_grpc import TIMEOUT, GrpcRegistry, connect_client, encode_request
 from benchmarks.peers.requests import make_nacos_requests
 from rollbook import protocol
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-
-    from benchmarks.harness.comparison import Options
 
 INSTANCES: Final = 190_000
 PER_SERVICE: Final = 4

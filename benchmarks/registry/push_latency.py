@@ -5,28 +5,22 @@ the subscribers are WebSocket sessions in this process, so they share a clock. T
 broadcasts frames of the same size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
 from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import BaselineServer, Registry
 from benchmarks.harness.report import Result, Row, Spread
-from rollbook import Instance, protocol
+from rollbook import Entry, Instance, protocol
 from rollbook.model.identifiers import format_instance_key
 from rollbook_common.program.system_resources import raise_descriptor_limit
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from benchmarks.harness.comparison import Options
-    from rollbook import Entry
 
 SERVICE: Final = "orders"
 TIMEOUT: Final = 60.0

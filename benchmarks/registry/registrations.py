@@ -1,7 +1,5 @@
 """The throughput of HTTP registrations (``POST .../instances``), with ten instances per service."""
 
-from __future__ import annotations
-
 import itertools
 import json
 

@@ -1,18 +1,12 @@
 """The throughput of registry lookups (``GET /services/{service}``) with 10 and 100 instances."""
 
-from __future__ import annotations
-
 import itertools
-from typing import TYPE_CHECKING
 
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, get, request
 from benchmarks.harness import sample_instances
 from benchmarks.harness.comparison import Options, Side, compare
 from benchmarks.harness.process import BaselineServer, Registry
-from benchmarks.harness.report import Result
-
-if TYPE_CHECKING:
-    from benchmarks.harness.report import Row
+from benchmarks.harness.report import Result, Row
 
 SIZES = (10, 100)
 

@@ -4,11 +4,10 @@ Heartbeats have no response, so each batch ends with a ping to provide backpress
 the batch is counted and the next batch is sent.
 """
 
-from __future__ import annotations
-
 import asyncio
+import ssl
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -18,9 +17,6 @@ from benchmarks.harness.comparison import Options, Side, compare
 from benchmarks.harness.process import BaselineServer, Registry
 from benchmarks.harness.report import Result
 from rollbook import protocol
-
-if TYPE_CHECKING:
-    import ssl
 
 TIMEOUT: Final = 20.0
 _encode = msgspec.msgpack.Encoder().encode

@@ -4,26 +4,20 @@ Each session has one instance and three subscriptions, and sends a heartbeat eve
 is a server that receives and discards equivalent traffic on the same number of WebSockets.
 """
 
-from __future__ import annotations
-
 import asyncio
+import ssl
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import machine, sample_instances
-from benchmarks.harness.process import BaselineServer, Registry
+from benchmarks.harness.comparison import Options
+from benchmarks.harness.process import BaselineServer, Process, Registry
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook import protocol
 from rollbook_common.program.system_resources import raise_descriptor_limit
-
-if TYPE_CHECKING:
-    import ssl
-
-    from benchmarks.harness.comparison import Options
-    from benchmarks.harness.process import Process
 
 SESSIONS: Final = 10_000
 SERVICES: Final = SESSIONS // sample_instances.PER_SERVICE

@@ -4,21 +4,17 @@ All instances belong to HTTP clients and send their last heartbeat at the same m
 in the same tick. The registry runs on a simulated clock, and the results are CPU time.
 """
 
-from __future__ import annotations
-
 import gc
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook_common.program.logs import configure_logging
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.model.leases import http_lease_id
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 INSTANCES: Final = 100_000
 ROUNDS: Final = 3

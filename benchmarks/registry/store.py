@@ -1,17 +1,17 @@
 """The cost of acknowledged writes, and of a snapshot of 100,000 instances."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook.model import Entry
 from rollbook.model.identifiers import LeaseId
@@ -24,11 +24,6 @@ from rollbook_registry.naming.model.leases import LeaseKind, LeaseWrite
 from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from benchmarks.harness.comparison import Options
 
 VALUE: Final = b"v" * 250
 """About as long as a persistent instance's record."""

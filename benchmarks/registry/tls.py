@@ -4,29 +4,23 @@ One registry process serves both, as it would during a migration. TLS costs the 
 so if the load generator is saturated, use the column that is normalized by the server's CPU time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
+import ssl
 import tempfile
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tests.support.network.certificates import Authority
 
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, request
 from benchmarks.harness import machine, sample_instances
-from benchmarks.harness.comparison import Side, compare
+from benchmarks.harness.comparison import Options, Side, compare
 from benchmarks.harness.process import Registry
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.registry.session_beats import TIMEOUT, Publisher, Publishers
 from benchmarks.registry.sessions import SETTLE_SECONDS, BenchmarkSession, open_all
-
-if TYPE_CHECKING:
-    import ssl
-
-    from benchmarks.harness.comparison import Options
 
 INSTANCES: Final = 1000
 SESSIONS: Final = 200

@@ -5,14 +5,12 @@ latency, an override is written to one replica and timed until it reaches a subs
 baseline sends the same transactions directly to etcd. All servers share one core and one disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
 from functools import partial
 from itertools import count, cycle
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -28,10 +26,8 @@ from rollbook import protocol
 from rollbook.model.records import Check, PersistentInstance
 from rollbook_registry.naming.model.record_kinds import Override, OverrideChange, PersistentInstanceChange
 from rollbook_registry.record_kinds import RECORD_CODEC
+from rollbook_registry.storage.core.record_kind import RecordChange
 from rollbook_registry.storage.etcd.core import json_codec
-
-if TYPE_CHECKING:
-    from rollbook_registry.storage.core.record_kind import RecordChange
 
 WRITERS: Final = (1, 100)
 INSTANCES: Final = 1000

@@ -4,26 +4,22 @@ The replica has no snapshot, so it pulls every lease from its peers. The baselin
 decodes the same number of records from a file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys
 import tempfile
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from benchmarks.clients.http_load import get
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Process
 from benchmarks.harness.replicas import COUNT, TIMEOUT, Replicas, instances
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook_registry.naming.model.leases import EntryRecord, LeaseKind, LeaseWrite, http_lease_id
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 INSTANCES: Final = 100_000
 STARTS: Final = 3

@@ -5,23 +5,16 @@ core, so the difference is the cost of replication. With a core each, the replic
 many requests.
 """
 
-from __future__ import annotations
-
 import itertools
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, request
 from benchmarks.harness import sample_instances
-from benchmarks.harness.comparison import Options, Side, compare
+from benchmarks.harness.comparison import Load, Options, Side, compare
 from benchmarks.harness.process import Registry
 from benchmarks.harness.replicas import COUNT, Replicas
-from benchmarks.harness.report import Result
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from benchmarks.harness.comparison import Load
-    from benchmarks.harness.report import Row
+from benchmarks.harness.report import Result, Row
 
 INSTANCES: Final = 1000
 POOL_SIZE: Final = CONNECTIONS // COUNT

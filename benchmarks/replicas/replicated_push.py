@@ -5,19 +5,14 @@ baseline is a pair of minimal servers in which the second relays the broadcasts 
 frame sizes and number of WebSockets.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import BaselineServer
 from benchmarks.harness.replicas import COUNT, Replicas
-from benchmarks.harness.report import Result
+from benchmarks.harness.report import Result, Row
 from benchmarks.registry.push_latency import BaselinePush, Push, estimate_frame_sizes, measure
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
-    from benchmarks.harness.report import Row
 
 SUBSCRIBERS: Final = (1, 100)
 CHANGES: Final = 1000

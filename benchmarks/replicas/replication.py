@@ -4,24 +4,20 @@ The byte counts come from the replicas' metrics, which exclude TCP headers and W
 bytes per message).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from benchmarks.clients.http_load import HttpLoad, request
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.replicas import COUNT, Replicas
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.replication.core import membership
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 SMALL: Final = 1000
 INSTANCES: Final = 100_000

@@ -6,25 +6,20 @@ includes reporting the start and end of each request. The baseline is ``random.c
 In the "after a change" rows, one weight changes before every pick, and the baseline is copying the list.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import random
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook import balance
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.identifiers import format_instance_key
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from benchmarks.harness.comparison import Options
 
 SIZES: Final = (10, 100, 1_000)
 CALLS: Final = 20_000

@@ -1,22 +1,18 @@
 """The cost of applying a change to a subscriber's copy of a list."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook import protocol
 from rollbook.model import Instance
 from rollbook.model.digest import compute_instance_digest, compute_list_digest, format_digest
 from rollbook.model.identifiers import ServiceKey, format_instance_key
 from rollbook.service_view import ServiceView
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 SIZES: Final = (10, 100, 1_000)
 CHANGES: Final = 500

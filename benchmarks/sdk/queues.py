@@ -5,23 +5,18 @@ request at a time. Time is simulated, so the results do not depend on the machin
 balancer that knows every instance's queue and speed.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook import balance
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.identifiers import InstanceKey
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from benchmarks.harness.comparison import Options
 
 CALLERS: Final = 4
 USERS: Final = 50

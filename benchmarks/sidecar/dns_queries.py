@@ -1,7 +1,5 @@
 """DNS queries per second, versus CoreDNS serving the same records from a file. Requires micromamba."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import tempfile

@@ -5,24 +5,19 @@ The second hook returns when all subscribers have acknowledged the removal. The 
 last subscriber receives the removal. The additional ``--linger`` delay is disabled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from benchmarks.clients.http_load import get
-from benchmarks.clients.web_socket import connect, masked
+from benchmarks.clients.web_socket import WebSocket, connect, masked
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Registry, Sidecar, free_port
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook import protocol
-
-if TYPE_CHECKING:
-    from benchmarks.clients.web_socket import WebSocket
-    from benchmarks.harness.comparison import Options
 
 PODS: Final = 20
 SUBSCRIBERS: Final = 200

@@ -5,20 +5,21 @@ baseline connects directly. They alternate after every operation, and only one o
 time. The sidecar shares the clients' core, because it runs in the application's pod.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 import tempfile
 import time
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 
+from benchmarks.clients.grpc_client import GrpcClient
 from benchmarks.harness import machine, sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Sidecar
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.nacos.nacos_grpc import (
@@ -33,12 +34,6 @@ from benchmarks.registry.configs import TEXT_BYTES, make_text
 from benchmarks.registry.push_latency import percentile
 from rollbook_common.nacos import payload
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from benchmarks.clients.grpc_client import GrpcClient
-    from benchmarks.harness.comparison import Options
 
 OPERATIONS: Final = 100
 """The number of reads or pushes for each client in a round."""

@@ -1,23 +1,18 @@
 """The throughput and added latency of the sidecar's proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json
 import statistics
 import sys
 import time
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, request
 from benchmarks.harness import sample_instances
-from benchmarks.harness.comparison import Side, compare
+from benchmarks.harness.comparison import Options, Side, compare
 from benchmarks.harness.process import Process, Registry, Sidecar, free_port
 from benchmarks.harness.report import Result, Row, Spread
-
-if TYPE_CHECKING:
-    from benchmarks.harness.comparison import Options
 
 SIZES: Final = (200, 10_000)
 """The response sizes in bytes."""

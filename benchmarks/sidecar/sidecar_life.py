@@ -5,32 +5,26 @@ latencies are measured: the time until a registry change appears in lookups, and
 the baseline server's maximum throughput.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib
 import json
 import tempfile
 import time
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import msgspec
 
 from benchmarks.clients.http_load import HttpLoad, get, request
-from benchmarks.clients.web_socket import connect, masked
+from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import machine, sample_instances, stolen_time
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import BaselineServer, Process, Registry, Sidecar
 from benchmarks.harness.report import Result, Row, Spread
+from benchmarks.harness.stolen_time import Span
 from rollbook import protocol
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from benchmarks.clients.web_socket import WebSocket
-    from benchmarks.harness.comparison import Options
-    from benchmarks.harness.stolen_time import Span
 
 SERVICES: Final = 50
 INSTANCES: Final = 20

@@ -1,18 +1,12 @@
 """The throughput of sidecar lookups (``GET /services/{service}`` and ``/pick``)."""
 
-from __future__ import annotations
-
 import itertools
-from typing import TYPE_CHECKING
 
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, get, request
 from benchmarks.harness import sample_instances
 from benchmarks.harness.comparison import Options, Side, compare
 from benchmarks.harness.process import BaselineServer, Registry, Sidecar
-from benchmarks.harness.report import Result
-
-if TYPE_CHECKING:
-    from benchmarks.harness.report import Row
+from benchmarks.harness.report import Result, Row
 
 SIZES = (10, 100)
 

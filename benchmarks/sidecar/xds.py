@@ -5,13 +5,12 @@ at the publisher, which gives an upper bound. The baseline is a second sidecar w
 long poll for the same kind of change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
 import aiohttp
 import grpc.aio
@@ -19,14 +18,10 @@ from envoy.service.discovery.v3 import discovery_pb2  # type: ignore[import-unty
 
 from benchmarks.cluster.pod_setup import until
 from benchmarks.harness import machine, sample_instances
+from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import Registry, Sidecar, free_port
 from benchmarks.harness.report import Result, Row, Spread, once
 from rollbook import Client, Entry
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from benchmarks.harness.comparison import Options
 
 METHOD: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
 LISTENER: Final = "type.googleapis.com/envoy.config.listener.v3.Listener"

@@ -11,8 +11,6 @@ With ``--churn``, this command runs the memory test in :mod:`benchmarks.soak.chu
 ``build/benchmarks/soak_churn.json``.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import dataclasses
@@ -23,8 +21,9 @@ import re
 import statistics
 import sys
 import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -37,14 +36,8 @@ from benchmarks.harness.report import Findings, Result, Row, Spread
 from benchmarks.soak import churn
 from benchmarks.soak.changes import LOST_AFTER, ChangeLog, percentile
 from benchmarks.soak.clients import Arrivals, Publisher, Subscriber
-from rollbook import ServiceKey
-from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, format_instance_key
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook import Entry
-    from rollbook.model.identifiers import InstanceKey
+from rollbook import Entry, ServiceKey
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, InstanceKey, format_instance_key
 
 HEARTBEAT_INTERVAL: Final = 5.0
 

@@ -7,8 +7,6 @@ scales each period to the measured length of recent simulated days, so that the 
 of operations on any machine.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib
 import math

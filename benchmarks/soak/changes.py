@@ -1,15 +1,11 @@
 """The soak test's record of changes, and of the subscribers that have received them."""
 
-from __future__ import annotations
-
 import math
 from array import array
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.identifiers import InstanceKey
+from rollbook.model.identifiers import InstanceKey
 
 LOST_AFTER: Final = 15.0
 """Seconds until a change that a subscriber hasn't received counts as lost."""

@@ -21,8 +21,6 @@ servers. A run with a small ``--scale`` never fills the caches, so its memory ke
 fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -34,7 +32,8 @@ import statistics
 import sys
 import time
 import traceback
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import aiohttp
 from aiohttp.test_utils import TestServer
@@ -55,9 +54,6 @@ from benchmarks.soak.aging import DAY
 from benchmarks.soak.workloads import Installation, Workload
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.configs.core.history_retention import DELETED_KEPT
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 CONFIG_DAYS: Final = round(DELETED_KEPT / DAY)
 FILLING_DAYS: Final = 40

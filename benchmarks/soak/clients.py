@@ -1,25 +1,19 @@
 """The soak test's clients: sessions that hold instances, and subscribers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
 from benchmarks.clients.web_socket import WebSocket, connect, masked
-from rollbook import protocol
+from benchmarks.soak.changes import ChangeLog
+from rollbook import Entry, EntryRef, protocol
+from rollbook.model.identifiers import ServiceKey
+from rollbook.protocol import Frame
 from rollbook.service_view import RevisionMismatchError, ServiceView
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from benchmarks.soak.changes import ChangeLog
-    from rollbook import Entry, EntryRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.protocol import Frame
 
 SLICE: Final = 25
 

@@ -1,11 +1,11 @@
 """Nacos connections that reach the registry through the relay, as if a pod's sidecar carried them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+import ssl
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, NamedTuple, cast
 from urllib.parse import urlencode
 
 import h11
@@ -16,10 +16,6 @@ from benchmarks.nacos.nacos_grpc import encode_request
 from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.nacos.payload import decode_payload
 from rollbook_common.net import nacos_relay
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Awaitable, Callable, Mapping
 
 _SETUP: Final = encode_request("ConnectionSetupRequest", clientVersion="Nacos-Java-Client:v2.5.1")
 

@@ -1,14 +1,14 @@
 """The load of the churn test: workloads that use every API and never reuse a name or an address."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json
+import ssl
 import time
 import uuid
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import aiohttp
 from tests.support.kubernetes.fake_api_server import PUBLISH, make_pod
 
 from benchmarks.capacity.clients import Session, make_text
@@ -19,11 +19,6 @@ from benchmarks.soak.relays import GrpcRelay, HttpRelay, RelayedPod, connect_wit
 from rollbook import Entry, protocol
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook_common.nacos.payload import Payload, decode_payload, encode_payload
-
-if TYPE_CHECKING:
-    import ssl
-
-    import aiohttp
 
 INSTANCES: Final = 6
 """Instances per workload: five in its own service, and one in a long-lived service."""

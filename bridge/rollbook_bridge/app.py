@@ -1,12 +1,10 @@
 """Wires the synchronizers together, supervises them, and serves the health and status endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import structlog
@@ -18,14 +16,12 @@ from rollbook_bridge.configs.sync import ConfigSync
 from rollbook_bridge.remote_is_self_check import check_sides_differ
 from rollbook_bridge.remote_namespace_check import find_unverified_namespaces
 from rollbook_bridge.services.sync import ServiceSync
+from rollbook_bridge.settings import BridgeSettings
 from rollbook_bridge.status import BridgeStatus
 from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.nacos_client.listings import RemoteServer
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.health_server import create_health_app, serve_app
-
-if TYPE_CHECKING:
-    from rollbook_bridge.settings import BridgeSettings
 
 log = structlog.get_logger("rollbook.bridge")
 

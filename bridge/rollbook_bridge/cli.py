@@ -1,7 +1,5 @@
 """Entry point of the ``rollbook-bridge`` command."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Final

@@ -1,24 +1,19 @@
 """Implements ``--dry-run``, which lists what would be synchronized without writing to either side."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final
 
 from rollbook.errors import Problem
+from rollbook_bridge.configs.sync import ConfigSync
 from rollbook_bridge.remote_namespace_check import check_remote_namespaces
+from rollbook_bridge.services.sync import ServiceSync
+from rollbook_bridge.settings import BridgeSettings
 from rollbook_bridge.status import Planned
+from rollbook_common.nacos_client.listings import RemoteServer
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
-
-    from rollbook_bridge.configs.sync import ConfigSync
-    from rollbook_bridge.services.sync import ServiceSync
-    from rollbook_bridge.settings import BridgeSettings
-    from rollbook_common.nacos_client.listings import RemoteServer
 
 DRY_RUN_CONNECT_TIMEOUT: Final = 5.0
 DRY_RUN_TIMEOUT: Final = 300.0

@@ -1,7 +1,5 @@
 """Prometheus metrics exported by the bridge. No label contains the name of a service or configuration."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

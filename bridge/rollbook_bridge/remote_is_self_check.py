@@ -4,11 +4,10 @@ Such a bridge would turn configurations into read-only copies of themselves. Add
 mistake, because a registry has many names, so this module compares the random boot IDs of the replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -16,14 +15,10 @@ import msgspec
 from rollbook.errors import bad_value
 from rollbook.net.registry_address import guess_http_urls, make_authorization_header, make_http_url
 from rollbook.net.tls_context import choose_system_context
+from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from rollbook_bridge.settings import BridgeSettings
 
 TIMEOUT: Final = aiohttp.ClientTimeout(total=3)
 

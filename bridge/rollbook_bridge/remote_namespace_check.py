@@ -4,22 +4,15 @@ Nacos accepts writes to any namespace ID, but its console shows only the namespa
 Applications may nevertheless use such an ID, so a namespace also exists if it contains anything.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Iterable
 
 import structlog
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_bridge.remote_is_self_check import fetch_remote_boot_ids
-from rollbook_common.nacos_client.listings import RemoteServer
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from rollbook_bridge.settings import BridgeSettings
-    from rollbook_common.nacos_client.listings import RemoteNamespace
+from rollbook_bridge.settings import BridgeSettings
+from rollbook_common.nacos_client.listings import RemoteNamespace, RemoteServer
 
 log = structlog.get_logger("rollbook.bridge")
 

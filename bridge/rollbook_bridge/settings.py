@@ -1,11 +1,9 @@
 """The bridge's settings. All of them are validated at startup, before either side is contacted."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from functools import cached_property
-from pathlib import Path  # noqa: TC003  # the settings parser evaluates type annotations at runtime
+from pathlib import Path
 from typing import Final
 
 from rollbook.errors import bad_value

@@ -1,25 +1,20 @@
 """Collects what the synchronizers report, for the log, the metrics, ``/status``, and ``/readyz``."""
 
-from __future__ import annotations
-
+import asyncio
 import itertools
 import time
 from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
 
 from rollbook.errors import Problem
 from rollbook_bridge.metrics import BridgeMetrics
+from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.api.bridge_report import NOT_ATTEMPTED, BridgeReport, LinkReport
 from rollbook_common.program.log_throttle import LogThrottle
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable, Hashable, Iterable, Sequence
-
-    from rollbook_bridge.settings import BridgeSettings
 
 log = structlog.get_logger("rollbook.bridge")
 

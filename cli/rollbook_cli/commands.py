@@ -1,7 +1,5 @@
 """Defines the root ``rollbook`` command, its global options and its list of subcommands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -5,14 +5,13 @@ namespaces, configurations and instances by querying the registry. A query that 
 no suggestions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
 import os
 import re
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, ClassVar, Final
 
 import click
 from click.shell_completion import (
@@ -33,10 +32,7 @@ from rollbook_cli.connection.context_file import read_contexts
 from rollbook_cli.connection.namespace_titles import TITLE_PREFIX, fetch_titles, resolve_namespace
 from rollbook_cli.connection.server_choice import choose_server, load_client_settings
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    NameFetcher = Callable[[ApiClient, click.Context, str], Awaitable[Iterable[str]]]
+type NameFetcher = Callable[[ApiClient, click.Context, str], Awaitable[Iterable[str]]]
 
 TIMEOUT: Final = 2.0
 """Timeout in seconds for fetching names. It is short because the user is waiting at the prompt."""

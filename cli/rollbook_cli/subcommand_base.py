@@ -5,8 +5,6 @@ anywhere. The command classes in this module therefore add the global options to
 resolve them only once the whole command line has been parsed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -15,7 +13,8 @@ import re
 import signal
 import sys
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
@@ -28,9 +27,6 @@ from rollbook_cli.connection.write_target import check_write_target
 from rollbook_cli.output import exit_codes
 from rollbook_common.program.terminal_output import sanitize_output
 from rollbook_common.settings.command_group import CommandGroup
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
 
 _SYNONYMS: Final = {"list": "get", "get": "list", "ns": "namespace"}
 _DASHED_VALUE: Final = re.compile(r"-(?:\d|[^-].)")

@@ -5,12 +5,11 @@ module gives mkdocs-click copies of the commands that list those options only on
 extension that shortens the output of mkdocs-click.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import textwrap
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection
+from typing import Any, Final
 
 import click
 from markdown import Extension, Markdown
@@ -19,9 +18,6 @@ from markdown.postprocessors import Postprocessor
 from rollbook_cli import commands
 from rollbook_registry.tools.etcd import cli as etcd_cli
 from rollbook_registry.tools.records import cli as records_cli
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 _CONTEXT_SETTINGS: Final = {"terminal_width": 80, "help_option_names": []}
 _CODE_OR_TOKEN: Final = re.compile(r"`[^`]*`|'([^'\s]+)'|(?<![\w-])(--?[a-z][a-z-]*\*?)")

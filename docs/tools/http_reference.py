@@ -5,14 +5,13 @@ plugins either render in the browser, where the site's search cannot see the tex
 parameters and errors for every route. This extension describes them once.
 """
 
-from __future__ import annotations
-
 import collections
 import functools
 import inspect
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
 
 from markdown import Extension, Markdown
 from markdown.preprocessors import Preprocessor
@@ -21,9 +20,6 @@ from rollbook.errors import HTTP_STATUS_BY_CODE, PROBLEM_CONTENT_TYPE
 from rollbook_registry.api.declarations.openapi import build_openapi_document
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 Json = dict[str, Any]
 

@@ -1,7 +1,5 @@
 """A Griffe extension that adapts the SDK's docstrings and structs for mkdocstrings."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

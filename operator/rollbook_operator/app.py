@@ -5,15 +5,16 @@ start only after the election. Each runs as a task, and if any task exits, the w
 relies on Kubernetes to restart it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import secrets
 import signal
+import ssl
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable, Coroutine, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import structlog
 
@@ -22,6 +23,7 @@ from rollbook.client import Client
 from rollbook.model.cluster_claim import make_operator_lease_id
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.files.text_encoding import read_token_file
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.health_server import create_health_app, serve_app
 from rollbook_operator import settings
@@ -51,16 +53,10 @@ from rollbook_operator.pods.reconciler import Reconciler
 from rollbook_operator.pods.silent_sidecars import report_silent_sidecars
 from rollbook_operator.pods.unmanaged_watch import UnmanagedPodWatch
 from rollbook_operator.registry_client import RegistryClient
+from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.trust.bundle import TrustedCas
 from rollbook_operator.trust.delivery import BundleDelivery
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Coroutine, Mapping
-    from pathlib import Path
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.settings import OperatorSettings
+lazy from rollbook_operator.endpoint_slices.controller import SliceController
 
 log = structlog.get_logger("rollbook.operator")
 
@@ -336,8 +332,6 @@ class OperatorApp:
                 kube, publisher, metrics, namespace_rules=rules
             ).follow_changes
         if chosen.endpoint_slices:
-            from rollbook_operator.endpoint_slices.controller import SliceController  # noqa: PLC0415
-
             slice_controller = SliceController(
                 kube,
                 client,

@@ -1,7 +1,5 @@
 """Entry point of the ``rollbook-operator`` command."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rollbook import __version__

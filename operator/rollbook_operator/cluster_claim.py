@@ -10,14 +10,13 @@ keeps its own cluster ID in the annotation, so a cluster that is restored with i
 under its old ID. An administrator can also set the annotation to move the registry to another cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shlex
 import time
+from collections.abc import Callable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 import structlog
@@ -26,7 +25,7 @@ from rollbook import events
 from rollbook.backoff import compute_backoff
 from rollbook.errors import Problem
 from rollbook.net.registry_address import parse_session_url
-from rollbook_common.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.configs.core.config_map_parser import PUBLISH_LABEL
@@ -34,16 +33,15 @@ from rollbook_operator.configs.watch import CONFIG_MAPS_PATH
 from rollbook_operator.core.config_source_field import parse_source
 from rollbook_operator.core.registry_errors import OTHER_CLUSTER, TRANSIENT_CODES, OtherClusterError
 from rollbook_operator.core.resource_kinds import API_PATH, resource_name
-from rollbook_operator.kube_clients.leader_election import CLAIM_ANNOTATION, NO_CLAIM, OperatorSuperseded
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.kube_clients.event_recorder import EventRecorder
-    from rollbook_operator.kube_clients.leader_election import LeaderElector
-    from rollbook_operator.registry_client import RegistryClient
-    from rollbook_operator.settings import OperatorSettings
+from rollbook_operator.kube_clients.event_recorder import EventRecorder
+from rollbook_operator.kube_clients.leader_election import (
+    CLAIM_ANNOTATION,
+    NO_CLAIM,
+    LeaderElector,
+    OperatorSuperseded,
+)
+from rollbook_operator.registry_client import RegistryClient
+from rollbook_operator.settings import OperatorSettings
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -1,12 +1,8 @@
 """Runs requests with a limit on how many are in flight."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
 
 MAX_CONCURRENT_REQUESTS: Final = 16
 

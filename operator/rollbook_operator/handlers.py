@@ -5,25 +5,20 @@ level-triggered, so they need none of the kopf features that write to the cluste
 Events, and state stored in annotations. ``kopf_runtime`` runs kopf while this process is the leader.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
 
 import kopf
 
 from rollbook_common.kubernetes import kubernetes_api
 from rollbook_operator import retry
 from rollbook_operator.core.resource_kinds import API_GROUP, API_VERSION, ResourceKind
+from rollbook_operator.custom_resources.tracker import ResourceTracker
+from rollbook_operator.kopf_runtime.runner import KopfRunner
+from rollbook_operator.pods.controller import PodController
 from rollbook_operator.pods.pod_and_node_reader import MANAGED_SELECTOR
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from rollbook_operator.custom_resources.tracker import ResourceTracker
-    from rollbook_operator.kopf_runtime.runner import KopfRunner
-    from rollbook_operator.pods.controller import PodController
 
 CRD_SELECTOR: Final = "app.kubernetes.io/part-of=rollbook"
 """Limits kopf's CRD watch to Rollbook's own CRDs, because those of other projects can be very large."""

@@ -1,7 +1,5 @@
 """Prometheus metrics exported by the operator."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

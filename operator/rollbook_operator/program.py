@@ -1,11 +1,11 @@
 """Process setup and exit statuses shared by the operator and the webhook."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Final, Protocol
 
 import structlog
 import uvloop
@@ -14,10 +14,6 @@ from rollbook.errors import Problem, bad_value
 from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 from rollbook_common.program import logs
 from rollbook_operator.kube_clients.leader_election import OperatorSuperseded
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-    from pathlib import Path
 
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2

@@ -5,14 +5,15 @@ been replaced. Requests that publish a custom resource or ConfigMap also name it
 that the registry can enforce the rules for that namespace.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+import ssl
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final, NamedTuple, Self
 
 import aiohttp
 import msgspec
 
 from rollbook.errors import Problem
+from rollbook.model import EntryRef
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE, CLUSTER_HEADER
 from rollbook.model.config_responses import (
     ConfigClients,
@@ -60,12 +61,6 @@ from rollbook_common.api.responses import DriftReport, Namespaces
 from rollbook_common.api.rollout_updates import MAX_CONFIGS_PER_UPDATE, RolloutConfig, RolloutUpdate
 from rollbook_operator.core.config_source_field import SOURCE_PREFIX, PublishedConfig, parse_source
 from rollbook_operator.core.resource_kinds import ResourceKind
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
-
-    from rollbook.model import EntryRef
 
 REGISTRY_TIMEOUT: Final = 15.0
 """Request timeout in seconds. It exceeds the registry's default ``--store-timeout`` of 10 seconds."""

@@ -1,7 +1,5 @@
 """Decides which failed requests the operator retries, and how long it waits."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from http import HTTPStatus

@@ -1,13 +1,11 @@
 """The operator's settings, plus helpers that identify the pod that the operator or the webhook runs in."""
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 import os
 import re
 import socket
-from pathlib import Path  # noqa: TC003  # the settings parser evaluates type annotations at runtime
+from pathlib import Path
 
 from rollbook.errors import bad_value, missing_value
 from rollbook.model import identifiers

@@ -3,8 +3,6 @@
 Each layer defines its own kinds. See :mod:`.storage.core.record_kind` for how to add one.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from rollbook_registry.auth.core.logout_records import LOGOUTS

@@ -1,18 +1,14 @@
 """The state that the callers watching one configuration share, including its last valid parsed value."""
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from rollbook._waiters_and_coalescing import ChangeNotifier
+from rollbook.config_view import ConfigView
 from rollbook.errors import Problem, copy_problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.config_view import ConfigView
-    from rollbook.model.config_versions import ConfigVersion
+from rollbook.model.config_versions import ConfigVersion
+lazy from rollbook.parsers.values import parse_config_value
 
 MAX_UNPARSED_VERSIONS: Final = 5
 """Number of earlier, unparsed versions to keep as fallbacks in case the latest content is invalid."""
@@ -52,9 +48,6 @@ class ParsedValue:
             self._unparsed.clear()
             while candidates:
                 version = candidates.pop()
-                # Imported lazily because most programs never ask for a parsed value.
-                from rollbook.parsers.values import parse_config_value  # noqa: PLC0415
-
                 try:
                     self._value = (
                         None if version.text is None else parse_config_value(version.text, version.format)

@@ -1,15 +1,10 @@
 """The calls with which the operator reports the state of pods to the registry."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook import protocol
-    from rollbook._session.core.state import SessionState
+from rollbook import protocol
+from rollbook._session.core.state import SessionState
 
 
 class OperatorCalls:

@@ -4,20 +4,14 @@ The session never waits for a caller and never queues updates for one. It only s
 changed, and a slow caller later receives the combined changes in a single update.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
-from rollbook.errors import copy_problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rollbook.errors import Problem
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook.service_view import InstanceChanges
+from rollbook.errors import Problem, copy_problem
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
+from rollbook.service_view import InstanceChanges
 
 
 class Update(NamedTuple):

@@ -1,7 +1,5 @@
 """Exponential backoff, which all retry loops share."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _MAX_DOUBLINGS: Final = 64

@@ -1,14 +1,9 @@
 """Memoization of functions whose arguments come from clients, and so can be both numerous and large."""
 
-from __future__ import annotations
-
 import functools
 import sys
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
+from collections.abc import Callable
+from typing import Any, Final
 
 ENTRY_BYTES: Final = 256
 """The memory that the arguments of an ordinary call use, including about 50 bytes of overhead per string."""

@@ -17,26 +17,30 @@ call ends in success, an error from the registry, or the error ``client_closed``
 effects: its entries are removed, and its subscription ends unless another caller shares it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import random
 import secrets
 import time
-from typing import TYPE_CHECKING, Self
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Self
 
 from rollbook import balance, events, patterns, protocol, timeouts
 from rollbook._operator_calls import OperatorCalls
 from rollbook._session.config_event_routing import ConfigTable
-from rollbook._session.connection import RegistryConnection
+from rollbook._session.connection import RegistryConnection, TlsContextSource, TokenSource
 from rollbook._session.core.state import SessionState
-from rollbook._session.service_event_routing import SubscriptionTable
+from rollbook._session.service_event_routing import (
+    PatternSubscription,
+    ServiceSubscription,
+    SubscriptionTable,
+)
 from rollbook._waiters_and_coalescing import PendingRequests
-from rollbook.configs import ConfigRef, ConfigSubscription
+from rollbook.balance import Strategy, Surroundings
+from rollbook.configs import ConfigRef, ConfigSubscription, ConfigVersion
 from rollbook.errors import Problem, copy_problem, missing_value
-from rollbook.model import check_local_entry, identifiers
+from rollbook.model import Entry, EntryRef, ServiceCount, check_local_entry, identifiers
 from rollbook.model.balancing_settings import Balancing, check_balancing
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import check_config_tag, make_config_key
@@ -48,17 +52,9 @@ from rollbook.model.identifiers import (
     make_service_key,
 )
 from rollbook.net.registry_address import guess_http_urls, make_http_url, parse_session_url
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
-
-    from rollbook._session.connection import TlsContextSource, TokenSource
-    from rollbook._session.service_event_routing import PatternSubscription, ServiceSubscription
-    from rollbook.balance import Strategy, Surroundings
-    from rollbook.configs import ConfigVersion
-    from rollbook.model import Entry, EntryRef, ServiceCount
-    from rollbook.patterns import Pattern
-    from rollbook.subscription import Matching, Subscription
+from rollbook.patterns import Pattern
+from rollbook.subscription import Matching, Subscription
+lazy from rollbook.net import http_requests
 
 log = logging.getLogger("rollbook.client")
 
@@ -630,9 +626,6 @@ class Client(OperatorCalls):
         content = check_config_content(
             text.encode(errors="surrogatepass") if isinstance(text, str) else text, "text"
         )
-        # Imported lazily because it loads aiohttp.
-        from rollbook.net import http_requests  # noqa: PLC0415
-
         await self.wait_connected()
         return await http_requests.publish_config(
             self._connection,
@@ -665,8 +658,6 @@ class Client(OperatorCalls):
             Problem: The same errors as :meth:`publish_config`.
         """
         key = make_config_key(data_id, namespace=namespace, group=group)
-        from rollbook.net import http_requests  # noqa: PLC0415  # avoids loading aiohttp early
-
         await self.wait_connected()
         return await http_requests.delete_config(
             self._connection, self._get_http_urls(), key, expected_md5=expected_md5
@@ -710,9 +701,6 @@ class Client(OperatorCalls):
             Problem: 400 ``bad_value`` if an argument is invalid, 503 ``registry_unreachable`` if the HTTP API
                 cannot be reached, or 503 ``client_closed`` if the client is closed.
         """
-        # Imported lazily because it loads aiohttp.
-        from rollbook.net import http_requests  # noqa: PLC0415
-
         identifiers.check_namespace(namespace)
         if group is not None:
             identifiers.check_group(group)

@@ -1,7 +1,5 @@
 """A clock for measuring how long clients and peers have been silent."""
 
-from __future__ import annotations
-
 
 class StallAwareClock:
     """A monotonic clock that excludes the time during which this process was stalled.

@@ -1,15 +1,8 @@
 """The client's copy of a watched configuration."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from rollbook.model.config_versions import ConfigVersion
-
-if TYPE_CHECKING:
-    from rollbook import protocol
-    from rollbook.errors import Problem
-    from rollbook.model.config_versions import ConfigRef
+from rollbook import protocol
+from rollbook.errors import Problem
+from rollbook.model.config_versions import ConfigRef, ConfigVersion
 
 
 class ConfigView:

@@ -5,18 +5,12 @@ configuration. Each change replaces an immutable :class:`ConfigVersion`. The con
 caller asks for its value.
 """
 
-from __future__ import annotations
+from collections.abc import AsyncIterator, Callable
+from typing import Any, NamedTuple
 
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-from rollbook.errors import copy_problem
+from rollbook._last_valid_config import SharedConfig
+from rollbook.errors import Problem, copy_problem
 from rollbook.model.config_versions import ConfigRef, ConfigVersion
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from rollbook._last_valid_config import SharedConfig
-    from rollbook.errors import Problem
 
 __all__ = ["ConfigRef", "ConfigSubscription", "ConfigUpdate", "ConfigVersion"]
 

@@ -5,20 +5,16 @@ response or a session message, and the SDK raises it again on the client. Progra
 code and the structured fields, because the wording of a message can change.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import re
+from collections.abc import Iterable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, get_args, get_type_hints
+from typing import Any, Final, get_args, get_type_hints
 
 import msgspec
 
 from rollbook.phrases import Phrase, gettext_noop
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 PROBLEM_CONTENT_TYPE: Final = "application/problem+json"
 

@@ -4,18 +4,15 @@ Events arrive in the order in which they occurred, and are useful for metrics an
 same events internally to wake up waiting callers.
 """
 
-from __future__ import annotations
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from rollbook.errors import Problem
-    from rollbook.model import EntryRef
-    from rollbook.model.config_versions import ConfigRef, ConfigVersion
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.patterns import Pattern
-    from rollbook.protocol import Done
-    from rollbook.service_view import InstanceChanges
+from rollbook.errors import Problem
+from rollbook.model import EntryRef
+from rollbook.model.config_versions import ConfigRef, ConfigVersion
+from rollbook.model.identifiers import ServiceKey
+from rollbook.patterns import Pattern
+from rollbook.protocol import Done
+from rollbook.service_view import InstanceChanges
 
 
 class Connected(NamedTuple):

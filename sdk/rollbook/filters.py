@@ -1,22 +1,15 @@
 """Filters an instance list by the ``cluster``, ``healthy`` and ``selector`` query parameters."""
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook.model import is_protected
+from rollbook.model import Instance, is_protected
 from rollbook.model.identifiers import MAX_CLUSTER_LENGTH, check_cluster
 from rollbook.model.protect_threshold import eligible
-from rollbook.model.traffic_split import exclude_idle_subsets
+from rollbook.model.traffic_split import Subset, exclude_idle_subsets
 from rollbook.selector import MATCH_ALL, Selector
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from rollbook.model import Instance
-    from rollbook.model.traffic_split import Subset
 
 MAX_FILTER_CLUSTERS: Final = 32
 

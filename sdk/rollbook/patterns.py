@@ -4,9 +4,8 @@ Wildcards are allowed in the group and the service name, but not in the namespac
 needs to be compared only with the patterns of its own namespace.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from rollbook.caches import bounded_cache
 from rollbook.errors import bad_size, bad_value
@@ -20,9 +19,6 @@ from rollbook.model.identifiers import (
     check_namespace,
     check_service,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 WILDCARD: Final = "*"
 

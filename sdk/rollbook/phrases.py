@@ -4,12 +4,7 @@ A message is declared once, where it is produced, and its English template is it
 catalog is extracted from these declarations, so a test fails if a reworded message has no translation.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
 
 
 class Phrase:

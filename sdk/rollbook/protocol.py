@@ -25,8 +25,6 @@ Sessions use WebSocket because it needs only one connection, works through proxi
 in every language. Pings are ordinary messages rather than control frames, so that any client can send them.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 import msgspec

@@ -16,18 +16,14 @@ Whitespace is allowed between tokens. As in Kubernetes, ``k!=v`` and ``k notin (
 do not have the key ``k``.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Mapping
 from enum import Enum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from rollbook.caches import bounded_cache
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase, gettext_noop
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 MAX_SELECTOR_LENGTH: Final = 1024
 MAX_SELECTOR_TERMS: Final = 32

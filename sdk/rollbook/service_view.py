@@ -1,21 +1,14 @@
 """A subscriber's copy of one service's instance list, maintained from snapshots and deltas."""
 
-from __future__ import annotations
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-from rollbook.model.balancing_settings import DEFAULT_BALANCING
+from rollbook.model import Instance
+from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook.model.digest import compute_instance_digest, compute_list_digest, format_digest
+from rollbook.model.identifiers import InstanceKey, ServiceKey
 from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS, ProxySettings
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import Instance
-    from rollbook.model.balancing_settings import Balancing
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook.protocol import Current, Delta, Snapshot
-
+from rollbook.protocol import Current, Delta, Snapshot
 
 _NO_OWNERS: Final[frozenset[str]] = frozenset()
 

@@ -5,27 +5,20 @@ network call. A :class:`Selection` is a filtered view of that list with its own 
 :class:`Matching` tracks all services that match a pattern.
 """
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 
 from rollbook import balance
-from rollbook._waiters_and_coalescing import ChangeCoalescer
+from rollbook._waiters_and_coalescing import ChangeCoalescer, SubscriptionState, Update
+from rollbook.balance import Balancer, Feedback, Strategy, Surroundings
 from rollbook.errors import Problem, copy_problem
 from rollbook.filters import NO_FILTER, InstanceFilter, parse_cluster_names
+from rollbook.model import Instance
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing, check_balancing
+from rollbook.model.identifiers import InstanceKey, ServiceKey
+from rollbook.patterns import Pattern
 from rollbook.selector import MATCH_ALL, parse_selector
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Collection, Iterator
-
-    from rollbook._waiters_and_coalescing import SubscriptionState, Update
-    from rollbook.balance import Balancer, Feedback, Strategy, Surroundings
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook.patterns import Pattern
-    from rollbook.service_view import ServiceView
+from rollbook.service_view import ServiceView
 
 
 class Selection:

@@ -4,8 +4,6 @@ The SDK reads these values each time it needs them, so a test can override one b
 ``rollbook.timeouts.CONNECT_TIMEOUT = 0.5``.
 """
 
-from __future__ import annotations
-
 CONNECT_TIMEOUT = 5.0
 """Timeout for one connection attempt, from fetching the token to completing the WebSocket handshake."""
 

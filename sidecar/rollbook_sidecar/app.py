@@ -3,20 +3,22 @@
 All components share one registry client and react to its events. They run on a single event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
 import secrets
 import socket
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
+from typing import Final
 
 import structlog
 
 from rollbook import Client, __version__
 from rollbook.errors import Problem
+from rollbook.events import Event
+from rollbook.model import Entry
 from rollbook.model.identifiers import is_loopback_host, make_service_key
 from rollbook.net.outage_causes import OutageCauses
 from rollbook_common.files.text_encoding import read_token_file
@@ -35,19 +37,18 @@ from rollbook_sidecar.lifecycle.drain import Drain
 from rollbook_sidecar.lifecycle.registration import Registrar
 from rollbook_sidecar.metrics import SidecarMetrics
 from rollbook_sidecar.proxy import Proxy
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
-    from pathlib import Path
-
-    from rollbook.events import Event
-    from rollbook.model import Entry
-    from rollbook_sidecar.api.config_lookups import ConfigLookupApi
-    from rollbook_sidecar.configs.assembly import ConfigService
-    from rollbook_sidecar.configs.mounted_files import ConfigFiles
-    from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances
-    from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup
-    from rollbook_sidecar.settings import SidecarSettings
+from rollbook_sidecar.settings import SidecarSettings
+lazy from rollbook_common.grpc.xds_bootstrap import make_xds_bootstrap
+lazy from rollbook_sidecar.api.config_lookups import ConfigLookupApi
+lazy from rollbook_sidecar.configs.assembly import ConfigService
+lazy from rollbook_sidecar.configs.mounted_files import ConfigFiles
+lazy from rollbook_sidecar.dns.server import DnsServer
+lazy from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances
+lazy from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup
+lazy from rollbook_sidecar.nacos_relay import NacosRelay
+lazy from rollbook_sidecar.other_servers import report_other_servers
+lazy from rollbook_sidecar.xds.server import XdsServer
+lazy from rollbook_sidecar.xds.watches import TargetWatches
 
 log = structlog.get_logger("rollbook.sidecar")
 
@@ -161,8 +162,6 @@ class Sidecar:
             if self._nacos_instances is not None:
                 stack.push_async_callback(self._nacos_instances.leave_report_behind)
             if settings.dns_port:
-                from rollbook_sidecar.dns.server import DnsServer  # noqa: PLC0415  # saves memory
-
                 await stack.enter_async_context(
                     DnsServer(settings, self.client, self.cache, self.metrics).listening()
                 )
@@ -181,9 +180,6 @@ class Sidecar:
                 yield
 
     async def _open_nacos_ports(self, stack: contextlib.AsyncExitStack) -> None:
-        from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup  # noqa: PLC0415  # saves memory
-        from rollbook_sidecar.nacos_relay import NacosRelay  # noqa: PLC0415
-
         self._nacos_startup = NacosStartup(self.settings.cache_dir)
         self._nacos_startup.restore_state()
         relay = NacosRelay(self.settings, self._nacos_startup, token=self._token, tls=self._tls)
@@ -191,10 +187,6 @@ class Sidecar:
 
     async def _open_xds_port(self, stack: contextlib.AsyncExitStack) -> str:
         """Start the xDS server, and return the bootstrap configuration for its clients."""
-        from rollbook_common.grpc.xds_bootstrap import make_xds_bootstrap  # noqa: PLC0415  # saves memory
-        from rollbook_sidecar.xds.server import XdsServer  # noqa: PLC0415
-        from rollbook_sidecar.xds.watches import TargetWatches  # noqa: PLC0415
-
         watches = TargetWatches(
             client=self.client,
             cache=self.cache,
@@ -264,8 +256,6 @@ class Sidecar:
                 tasks.create_task(self._follow_configs(), name="rollbook-configs"),
             ]
             if self.settings.nacos_client:
-                from rollbook_sidecar.other_servers import report_other_servers  # noqa: PLC0415  # saves memory
-
                 watch = report_other_servers(self.client, self.settings)
                 background.append(tasks.create_task(watch, name="rollbook-other-servers"))
             if self.cache_file:
@@ -283,8 +273,6 @@ class Sidecar:
     def open_configs(self) -> ConfigService:
         """Return the configuration service, importing and creating it on the first call."""
         if self.configs is None:
-            from rollbook_sidecar.configs.assembly import ConfigService  # noqa: PLC0415  # saves memory
-
             self.configs = ConfigService(self.settings, self.client, self.metrics)
             self._configs_opened.set()
         return self.configs
@@ -314,8 +302,6 @@ class Sidecar:
                 accepted="a loopback address",
             )
         if self._config_lookups is None:
-            from rollbook_sidecar.api.config_lookups import ConfigLookupApi  # noqa: PLC0415  # saves memory
-
             self._config_lookups = ConfigLookupApi(self.open_configs().cache)
         return self._config_lookups
 
@@ -328,8 +314,6 @@ class Sidecar:
             await self.configs.aclose()
 
     def _create_nacos_instances(self) -> NacosInstances:
-        from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances  # noqa: PLC0415  # saves memory
-
         settings = self.settings
         return NacosInstances(
             self.client,

@@ -1,14 +1,14 @@
 """Entry point of the ``rollbook-sidecar`` command."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
+lazy import uvloop
 
 from rollbook import __version__
 from rollbook_common.files.text_encoding import check_token_file
@@ -19,10 +19,6 @@ from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.lifecycle.systemd_notifier import SystemdNotifier
 from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.transport.http_server import ListenError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 PROXY_CONNECTIONS: Final = 65_536
 """Number of connections to reserve file descriptors for when the proxy or xDS is enabled.
@@ -115,7 +111,6 @@ async def _run_until_signal(settings: SidecarSettings) -> None:
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     try:
-        import uvloop  # noqa: PLC0415  # not available on every platform
-    except ImportError:
+        return uvloop.new_event_loop
+    except ImportError:  # uvloop is not available on every platform
         return None
-    return uvloop.new_event_loop

@@ -4,20 +4,21 @@ Most sidecars are never scraped, so this module records values in its own lightw
 prometheus_client only on the first scrape.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
+from collections.abc import Callable, Iterator
 from itertools import accumulate
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
+
+lazy from prometheus_client import CollectorRegistry
+lazy from prometheus_client.metrics_core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
 
 from rollbook_common.program.metrics_format import encode_metrics
 from rollbook_sidecar.transport.http_responses import SidecarResponse
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from prometheus_client import CollectorRegistry
-    from prometheus_client.metrics_core import Metric
 
 _LOOKUP_SECONDS_BUCKETS = (0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.05, 0.25, 1.0, 2.5)
 _DRAIN_SECONDS_BUCKETS = (0.1, 0.5, 1.0, 2.0, 2.5, 3.0, 5.0, 7.5, 10.0, 15.0, 30.0)
@@ -108,20 +109,12 @@ class SidecarMetrics:
     @property
     def collector_registry(self) -> CollectorRegistry:
         if self._collector_registry is None:
-            from prometheus_client import CollectorRegistry  # noqa: PLC0415  # saves memory
-
             self._collector_registry = CollectorRegistry()
             self._collector_registry.register(self)
         return self._collector_registry
 
     # Called by prometheus_client on each scrape.
     def collect(self) -> Iterator[Metric]:
-        from prometheus_client.metrics_core import (  # noqa: PLC0415
-            CounterMetricFamily,
-            GaugeMetricFamily,
-            HistogramMetricFamily,
-        )
-
         for family in (self._lookup_seconds, self.drain_seconds):
             histogram = HistogramMetricFamily(family.name, family.documentation, labels=[family.label])
             for value, counts in family.histograms.items():

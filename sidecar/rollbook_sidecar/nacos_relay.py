@@ -4,15 +4,15 @@ The relay copies bytes and does not parse the Nacos protocols. Its own protocol 
 ``rollbook_common.net.nacos_relay``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
 import functools
 import random
+import ssl
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Callable
+from typing import Final
 from urllib.parse import urlencode
 
 import structlog
@@ -20,19 +20,14 @@ import structlog
 from rollbook import timeouts
 from rollbook.net import websocket
 from rollbook.net.registry_address import make_authorization_header, parse_session_url
+from rollbook.net.websocket import ClientWebSocket
 from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.kubernetes.interrupted_starts import PERIODS_FIELD, format_periods
 from rollbook_common.net import nacos_relay as relay
 from rollbook_common.program.log_throttle import LogThrottle
+from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup
 from rollbook_sidecar.lifecycle.nacos_traffic import SLOW_RESPONSE_TIME, TrafficWatcher
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import AsyncIterator, Callable
-
-    from rollbook.net.websocket import ClientWebSocket
-    from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup
-    from rollbook_sidecar.settings import SidecarSettings
+from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -4,30 +4,25 @@ The sidecar shares the pod's network namespace, so the kernel's socket table sho
 client, whatever its language or settings. A connection that is refused leaves no trace in that table.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
 import re
 import socket
 import struct
+from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 import structlog
 
+from rollbook.client import Client
 from rollbook.model.identifiers import is_loopback_host, unmap_ipv4
 from rollbook.net.registry_address import parse_session_url
 from rollbook_common.kubernetes.pod_report_format import make_servers_report
 from rollbook_common.net.nacos_servers import NacosServer, parse_servers
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from rollbook.client import Client
-    from rollbook_sidecar.settings import SidecarSettings
+from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
 

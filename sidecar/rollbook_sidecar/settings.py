@@ -5,15 +5,13 @@ for both ``--help`` and the settings reference. The settings that a pod can chan
 ``SidecarTuning``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import importlib.util
 import ipaddress
 import re
 import socket
-from pathlib import Path  # noqa: TC003  # annotations are evaluated at run time
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from rollbook.balance import Rules, check_strategy
 from rollbook.errors import Problem, bad_size, bad_value, missing_value
@@ -22,10 +20,12 @@ from rollbook.model import (
     REMOVE_AFTER_KEY,
     UNHEALTHY_AFTER_KEY,
     Entry,
+    EntryRef,
     check_entry,
     identifiers,
 )
 from rollbook.model.balancing_settings import Balancing
+from rollbook.model.configs import check_config_tag
 from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
@@ -44,10 +44,7 @@ from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.sidecar_tuning import MAX_TIMING, SidecarTuning
 from rollbook_common.settings.toml_values import TomlForm, format_file_mode, format_list, format_string_table
 from rollbook_sidecar import settings_formats
-
-if TYPE_CHECKING:
-    from rollbook.model import EntryRef
-    from rollbook_common.configs.mount_options import ConfigFile
+lazy from rollbook_common.configs.mount_options import ConfigFile, parse_config_files, parse_reload_target
 
 _FILE_MODES: Final = ("600", "640", "644")
 
@@ -377,8 +374,6 @@ class SidecarSettings(SidecarTuning):
     def config_files(self) -> tuple[ConfigFile, ...]:
         if not self.configs:
             return ()
-        from rollbook_common.configs.mount_options import parse_config_files  # noqa: PLC0415  # saves memory
-
         return parse_config_files(",".join(self.configs), "--configs", self.home_namespace)
 
     @property
@@ -492,14 +487,10 @@ class SidecarSettings(SidecarTuning):
                 "a list of configurations, such as app.yaml, when --configs-dir or --configs-reload is set",
             )
         if self.configs_tag:
-            from rollbook.model.configs import check_config_tag  # noqa: PLC0415  # saves memory
-
             check_config_tag(self.configs_tag, "--configs-tag")
         if len(files) > self.max_configs:
             raise bad_size("--configs", f"{len(files)} configurations", "a list no longer than --max-configs")
         if self.configs_reload:
-            from rollbook_common.configs.mount_options import parse_reload_target  # noqa: PLC0415  # saves memory
-
             target = parse_reload_target(self.configs_reload, "--configs-reload", allows_pid_file=True)
             if target.signal and not (target.pid_file or self.owner):
                 raise bad_value(

@@ -3,20 +3,16 @@
 On invalid input, each parser raises a ``Problem`` that names the flag and the accepted format.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
 from rollbook.errors import bad_value
 from rollbook.model import identifiers
 from rollbook.model.identifiers import MAX_PORT
-
-if TYPE_CHECKING:
-    from rollbook_common.kubernetes.extra_services import ExtraService
+lazy from rollbook_common.kubernetes.extra_services import ExtraService, decode_extra_services
 
 _PORT_NAME: Final = re.compile(r"[0-9A-Za-z][0-9A-Za-z._-]*")
 # Reject a leading "//", so that the URL `http://HOST/path` is not mistaken for the form `http:/path`.
@@ -69,8 +65,6 @@ def parse_ports(text: str, field: str = "--ports") -> tuple[NamedPort, ...]:
 def parse_extra_services(text: str) -> tuple[ExtraService, ...]:
     if not text:
         return ()
-    from rollbook_common.kubernetes.extra_services import decode_extra_services  # noqa: PLC0415  # saves memory
-
     try:
         return decode_extra_services(text)
     except ValueError:

@@ -4,15 +4,14 @@ The cluster starts before the first test, so startup does not count toward any t
 highest level that the selected tests need.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
 import secrets
 import shutil
+from collections.abc import Generator, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import pytest
 import pytest_asyncio
@@ -35,9 +34,6 @@ from rollbook_operator.core.resource_kinds import API_GROUP, ResourceKind
 from scenes.local_processes.control_plane import Pods
 from scenes.release import CHART, installed
 from scenes.stage import IMAGE, Stage
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
 
 HERE = Path(__file__).parent
 REPOSITORY = HERE.parents[1]

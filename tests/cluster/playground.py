@@ -1,19 +1,13 @@
 """Implements `make cluster` and `make cluster-down`, which run Rollbook and a sample application."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from clusters.api import ClusterError
+from clusters.api import Cluster, ClusterError
 from clusters.choose import choose
 from clusters.session import DEFAULT_TAG, build_project_images, keep, session_lock
-
-if TYPE_CHECKING:
-    from clusters.api import Cluster
 
 ROOT = Path(__file__).parents[2]
 NAMESPACE = "rollbook-system"

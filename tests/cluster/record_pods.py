@@ -3,8 +3,6 @@
 To record them again, start a cluster by hand, build the images, and run ``python -m record_pods``.
 """
 
-from __future__ import annotations
-
 import json
 
 from clusters import Helm, Kubectl

@@ -1,7 +1,5 @@
 """Tests that the backup volume survives upgrades and rollbacks, and does not make them fail."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Follows the backup guide through the loss of a release and its data volumes."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """When a service fails, Rollbook lists the cause, and following its advice repairs the service."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

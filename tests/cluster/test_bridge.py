@@ -1,7 +1,5 @@
 """The chart's bridge, with its default limits, connects the release to a second registry in a pod."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests that the registry's CA can change without recreating pods or causing calls to fail."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The chart derives or rejects limits so that configurations fit in memory and on disk. No cluster needed."""
 
-from __future__ import annotations
-
 import json
 import re
 

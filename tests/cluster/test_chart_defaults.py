@@ -1,7 +1,5 @@
 """Tests for the chart's defaults, its values files, and its setup Job. They do not need a cluster."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

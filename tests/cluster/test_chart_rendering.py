@@ -1,7 +1,5 @@
 """Tests for the manifests that Helm renders from the chart. They do not need a cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import http.server
 import importlib

@@ -1,7 +1,5 @@
 """Runs the setup Job's checks on pairs of rendered releases. These tests do not need a cluster."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

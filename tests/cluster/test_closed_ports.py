@@ -1,7 +1,5 @@
 """Tests for pods that pass their readiness probe although the sidecar cannot connect to their port."""
 
-from __future__ import annotations
-
 import pytest
 
 from scenes.release import run_cli

@@ -1,7 +1,5 @@
 """Pods that request configurations while the webhook is down, and pods that run without their files."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -1,7 +1,5 @@
 """Reloading by signal while a pod's containers start and restart."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

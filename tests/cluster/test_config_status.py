@@ -1,7 +1,5 @@
 """A configuration that does not reach its application shows up in an Event, a metric and the client list."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Compares mounted configurations with a real ConfigMap volume in the same pod."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 

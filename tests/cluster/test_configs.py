@@ -1,7 +1,5 @@
 """The configuration center and its users on Kubernetes, installed with `values-nacos-auth.yaml`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

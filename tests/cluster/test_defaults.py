@@ -1,7 +1,5 @@
 """Tests that an installation with the chart's default values keeps its data and rejects strangers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests that callers are unaffected by the various ways in which Kubernetes terminates pods."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

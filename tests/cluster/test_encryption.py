@@ -1,7 +1,5 @@
 """Follows the encryption guide on three replicas with etcd, while a client publishes and reads."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import http.client

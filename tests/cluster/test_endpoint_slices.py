@@ -7,8 +7,6 @@ Instances that receive no traffic use documentation addresses. They back only he
 kube-proxy installs no rules.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """With the chart's default values, the same manifests in two Kubernetes namespaces share nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -1,7 +1,5 @@
 """Tests for pods in several services, following the guide's recipe for renaming a service."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

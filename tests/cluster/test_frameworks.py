@@ -3,8 +3,6 @@
 The applications run on the node and connect to the registry's Service. Annotated pods serve as providers too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

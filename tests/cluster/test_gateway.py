@@ -3,8 +3,6 @@
 Traefik runs on the node and listens on loopback, so each client can have its own loopback address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

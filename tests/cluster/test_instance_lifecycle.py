@@ -1,7 +1,5 @@
 """End-to-end tests of registration, health, and deregistration on a real Kubernetes cluster."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import signal

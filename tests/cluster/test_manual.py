@@ -1,7 +1,5 @@
 """Runs the commands of the Kubernetes tutorial and the high availability guide exactly as written."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

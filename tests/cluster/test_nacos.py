@@ -4,8 +4,6 @@ The clients run directly on the node, like applications that have not been migra
 with only the registry's address, a namespace, a username, and a password.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

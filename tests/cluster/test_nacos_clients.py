@@ -4,8 +4,6 @@ A Spring Cloud Gateway calls the providers continuously, with the default load b
 The chart has its default values, so applications without the annotation log in.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from scenes.java_pods import java_files, spring_gateway, spring_login, spring_provider, under_load

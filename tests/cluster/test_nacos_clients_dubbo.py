@@ -4,8 +4,6 @@ Two consumers, one for each kind of discovery, call the providers continuously a
 installs its own release.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -3,8 +3,6 @@
 Run these tests with ``-s`` to see how long calls can fail when two events overlap.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ The release has `values-production.yaml` and the values from the Spring tutorial
 registry behind the Service `nacos`, and each server has different content, which shows whom a client asks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -5,8 +5,6 @@ other has the address and credentials of a Nacos server that does not exist. Eac
 so calls fail if the registry removes its instance even briefly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

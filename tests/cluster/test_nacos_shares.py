@@ -4,8 +4,6 @@ The Kubernetes cluster has only one node, so the test simulates a topology sprea
 new pod to a zone with `rollbook.io/cluster`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

@@ -4,8 +4,6 @@ The application reads the setting `database` once. The default in its jar is `pa
 registry is `real`.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import time

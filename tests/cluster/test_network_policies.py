@@ -3,8 +3,6 @@
 An enforcer never blocks the node, so these tests send their requests from pods.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -3,8 +3,6 @@
 The Spring application runs on the node and connects to the registry's Service.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Makes a release in a copy of the repository, and installs the chart and the wheel that it publishes."""
 
-from __future__ import annotations
-
 import functools
 import re
 import shutil

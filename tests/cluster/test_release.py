@@ -3,8 +3,6 @@
 The components run as local processes with the chart's service accounts, roles, and arguments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

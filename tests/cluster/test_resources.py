@@ -1,7 +1,5 @@
 """Custom resources on a real API server: validation, their effects in the registry, and their status."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

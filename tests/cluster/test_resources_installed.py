@@ -1,7 +1,5 @@
 """End-to-end test that custom resources become visible to sidecars in an installed release."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

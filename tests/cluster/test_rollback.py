@@ -1,7 +1,5 @@
 """Moves the durable records between SQLite and etcd with Helm, including rollbacks that skip the move."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

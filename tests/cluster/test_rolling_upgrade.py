@@ -4,8 +4,6 @@ Both versions share etcd and replicate to each other during each rolling update,
 read everything that this version wrote. When you add a stored field, set it in `write_records`.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

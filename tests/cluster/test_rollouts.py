@@ -1,7 +1,5 @@
 """Staged rollouts to pods that fail when they receive harmful content."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests the chart's setup Job with each way of installing, and the upgrades that it stops."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

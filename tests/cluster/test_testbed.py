@@ -1,7 +1,5 @@
 """Tests for the test cluster itself, including the guarantees in its README."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

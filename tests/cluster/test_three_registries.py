@@ -1,7 +1,5 @@
 """Tests that three registry replicas keep their data through scaling, upgrades, drains, and volume loss."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The proxy, grpcio, and the Nacos Java SDK follow a ServicePolicy's traffic split throughout a release."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Uninstalling a release after use."""
 
-from __future__ import annotations
-
 import pytest
 
 from scenes.release import RELEASE_NAMESPACE, leftover_objects, uninstall

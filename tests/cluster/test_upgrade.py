@@ -1,7 +1,5 @@
 """Tests an upgrade from the previous release's chart and images, with stored data and live traffic."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

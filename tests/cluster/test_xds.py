@@ -3,8 +3,6 @@
 The node has no images with gRPC, so the pods mount this machine's libraries and JDK.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

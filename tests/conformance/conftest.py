@@ -4,8 +4,6 @@ All tests share one event loop, because they share clients. Starting a JVM for e
 than the test.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Dubbo applications call each other across a bridge, with a second Rollbook as the remote registry."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Official clients and frameworks receive long lists and configurations, compressed if they accept gzip."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """Official clients read, publish, and watch configurations, including across registry restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

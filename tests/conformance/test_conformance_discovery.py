@@ -1,7 +1,5 @@
 """Service discovery works across the official clients, the Rollbook SDK, and plain HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """``rollbook doctor`` reports only the services that a real application is missing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

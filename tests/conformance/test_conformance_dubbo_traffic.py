@@ -1,7 +1,5 @@
 """``rollbook offline`` and ``rollbook split`` accurately describe the calls of real Dubbo consumers."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import shlex

@@ -1,7 +1,5 @@
 """Unusual but valid input: names, IPv6 addresses, health, weights, protection thresholds and long lists."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Commonly used calls that only some of the SDKs provide."""
 
-from __future__ import annotations
-
 import asyncio
 
 from sdks import entry

@@ -3,8 +3,6 @@
 Set ``ROLLBOOK_FLEET_PODS`` to a multiple of 10 to change the number of simulated pods.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

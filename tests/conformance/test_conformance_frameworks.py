@@ -1,7 +1,5 @@
 """Dubbo 3 and Spring Cloud Gateway applications work against a standalone registry."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

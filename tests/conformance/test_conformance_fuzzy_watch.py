@@ -1,7 +1,5 @@
 """Fuzzy watches of services, as used by the Java client of Nacos 3."""
 
-from __future__ import annotations
-
 import pytest
 
 from sdks import entry

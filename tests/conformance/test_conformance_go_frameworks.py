@@ -1,7 +1,5 @@
 """Tests with Kitex and dubbo-go, and with the Go SDK calls that Kratos, go-zero, and Higress make."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Instance expiration and client recovery when clients are suspended or lose their connections."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Reads edited configurations with Spring Boot's loaders, which do not share our model's mistakes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

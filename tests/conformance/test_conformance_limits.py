@@ -1,7 +1,5 @@
 """Official clients send long URLs, request large pages, and leave stored metadata alone."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Official clients against a registry that requires authentication."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

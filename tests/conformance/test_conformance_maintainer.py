@@ -1,7 +1,5 @@
 """The Nacos 3 management API, as used by the official Java maintainer client."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

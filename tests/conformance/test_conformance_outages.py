@@ -4,8 +4,6 @@ The process must outlive the shutdown. The Java SDK only queues the frames that 
 exits immediately may never send them, which is indistinguishable from a crash.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from sdks import GRPC, entry

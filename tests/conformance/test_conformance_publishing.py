@@ -1,7 +1,5 @@
 """Registration semantics: replacement per connection, batches, duplicate addresses, and persistence."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

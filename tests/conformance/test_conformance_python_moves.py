@@ -1,7 +1,5 @@
 """The Python client keeps correct lists and its own instances when it moves to another server."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

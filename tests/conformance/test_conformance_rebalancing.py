@@ -1,7 +1,5 @@
 """Official clients that are asked to move reconnect without losing an instance or a push."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 

@@ -1,7 +1,5 @@
 """An official client that the chart's settings reject is reported, along with the value to change."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Official clients reach a registry with production settings through a sidecar's relay."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Three replicas appear to clients as a single registry, even after a replica crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from functools import partial

@@ -1,7 +1,5 @@
 """The registry restarts at the same address: clients register again, and no instance is reported missing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Official clients outlive their tokens while their password is valid, and lose access when it changes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """Tests the variable with which the webhook shortens Ribbon's refresh interval of 30 seconds."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.sidecar.proxy_peers import Backend, answer
 

@@ -6,8 +6,6 @@ and ``"<number>"`` matches any number. Where Rollbook deviates intentionally, th
 response and the ``differs`` field explains why.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """Official clients behind HAProxy, which either shares HTTP/2 connections or forwards TCP."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@ The operator's reports identify a pod by its address, so each provider has its o
 name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -3,8 +3,6 @@
 On a busy machine, a removal may happen well after its timeout, but it must never happen before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Spring Cloud Alibaba applications register themselves, discover each other, and watch configurations."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Spring callers follow a traffic split with only the settings that the webhook gives them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Official clients connect over TLS, and can share a registry with plaintext clients."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

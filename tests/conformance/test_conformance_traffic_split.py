@@ -1,7 +1,5 @@
 """Tests which Java frameworks follow the weights that express a traffic split."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 

@@ -1,7 +1,5 @@
 """UDP pushes reach Nacos 1 clients immediately, and lost datagrams are retransmitted."""
 
-from __future__ import annotations
-
 import secrets
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients report a clear error for an unsupported feature, and otherwise keep working."""
 
-from __future__ import annotations
-
 
 async def test_client_logs_a_clear_error_when_configurations_are_disabled(start_registry):
     _, client_pool = await start_registry("--configs", "false")

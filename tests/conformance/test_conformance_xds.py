@@ -1,7 +1,5 @@
 """Unmodified gRPC libraries balance their calls across the instances that a sidecar serves through xDS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -5,8 +5,6 @@ Each page has its own browser context, so no cookies or storage are shared. Decl
 ``loop_scope="session"``.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

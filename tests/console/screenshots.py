@@ -3,8 +3,6 @@
 PYTHONPATH=. .venv/bin/python tests/console/screenshots.py DIRECTORY [NAME-SUBSTRING ...]
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -13,10 +11,12 @@ import logging
 import sys
 import tempfile
 from collections import defaultdict
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import structlog
+from playwright.async_api import Page
 from tests.support.console import chromium, page_checks, shop_data
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.registry.logins import SECRET
@@ -24,11 +24,6 @@ from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import starter
 
 from rollbook_registry.auth.api_server_client import ApiServerClient
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from playwright.async_api import Page
 
 SIZES = {"wide": {"width": 1280, "height": 800}, "narrow": {"width": 390, "height": 844}}
 SCHEMES = ("light", "dark")

@@ -1,7 +1,5 @@
 """Logging in and making changes in a browser, including with only the keyboard."""
 
-from __future__ import annotations
-
 import functools
 import random
 

@@ -1,7 +1,5 @@
 """The console shows who made a change."""
 
-from __future__ import annotations
-
 from playwright.async_api import expect
 from tests.support.registry.logins import SECRET, start_with_users
 

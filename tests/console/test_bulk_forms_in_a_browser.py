@@ -1,7 +1,5 @@
 """Selecting many configurations with the keyboard and with the buttons for all and none."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.async_api import expect
 from tests.support.console.incident import put

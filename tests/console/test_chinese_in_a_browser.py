@@ -1,7 +1,5 @@
 """Live updates, scripts, and the language switcher in a browser that prefers Chinese."""
 
-from __future__ import annotations
-
 from playwright.async_api import expect
 from tests.support.console.chromium import register
 from tests.support.registry.servers import starter

@@ -1,7 +1,5 @@
 """Editing configurations in a real browser, which normalizes line endings in forms."""
 
-from __future__ import annotations
-
 from rollbook.model.configs import make_config_key
 
 APP = "/console/configs/public/DEFAULT_GROUP/app.txt"

@@ -1,7 +1,5 @@
 """The console in a real browser: live updates, keyboard use, disabled JavaScript, escaping, and scale."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Finding, editing, comparing and rolling back realistic configurations, and using the editor's keys."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.async_api import expect
 from tests.support.console.page_checks import find_faults

@@ -1,7 +1,5 @@
 """The console shows whether a configuration has reached the applications."""
 
-from __future__ import annotations
-
 from tests.support.sidecar.config_delivery import running_application, running_sidecar, wait_for_states
 
 

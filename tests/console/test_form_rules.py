@@ -4,8 +4,6 @@ The user works in a browser on one replica. A colleague uses the API of a second
 results are also read. All tests share the replicas and the browser tab, and each has its own namespace.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

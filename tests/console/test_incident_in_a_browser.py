@@ -1,7 +1,5 @@
 """Finding and undoing the cause of an outage among 30 services."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.async_api import expect
 from tests.support.console.incident import (

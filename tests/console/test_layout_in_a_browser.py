@@ -1,7 +1,5 @@
 """Namespace titles, the topology diagram, the phone layout, and pinned buttons in a real browser."""
 
-from __future__ import annotations
-
 import pytest_asyncio
 from playwright.async_api import expect
 from tests.support.console import page_checks, shop_data

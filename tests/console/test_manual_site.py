@@ -1,7 +1,5 @@
 """Opens the built manual from disk, without a network, and searches it as a new reader would."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """The namespace switcher, local times, and outages in a real browser."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, timedelta
 

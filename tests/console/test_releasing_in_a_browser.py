@@ -1,7 +1,5 @@
 """Releasing from test to production key by key, and replacing a password in the results of a search."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.async_api import expect
 from tests.support.console.page_checks import find_faults

@@ -1,7 +1,5 @@
 """Editing the rows of a role's form in a browser."""
 
-from __future__ import annotations
-
 from playwright.async_api import expect
 from tests.support.registry.logins import SECRET, start_with_users
 

@@ -1,7 +1,5 @@
 """Proposing, reviewing, and publishing a change, and releasing one to a percentage of the clients."""
 
-from __future__ import annotations
-
 from playwright.async_api import expect
 from tests.console.screenshots import log_in
 from tests.support.console.chromium import register

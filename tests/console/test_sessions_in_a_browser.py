@@ -1,7 +1,5 @@
 """Double clicks, reloads, and the loss of a session or a role while a page is open."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

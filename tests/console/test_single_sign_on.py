@@ -1,7 +1,5 @@
 """Single sign-on in Chromium, against a real OpenID Connect provider on another site."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

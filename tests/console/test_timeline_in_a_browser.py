@@ -1,7 +1,5 @@
 """The timeline's time zones and axis, the undo button, and live updates of rows that share a key."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta, timezone
 
 import pytest

@@ -1,19 +1,13 @@
 """Runs Docker Compose on a project whose Rollbook service is named `nacos`."""
 
-from __future__ import annotations
-
 import json
+import subprocess
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import yaml
-from tests.containers.engine import IMAGE
-
-if TYPE_CHECKING:
-    import subprocess
-    from pathlib import Path
-
-    from tests.containers.engine import Engine
+from tests.containers.engine import IMAGE, Engine
 
 
 @dataclass(frozen=True)

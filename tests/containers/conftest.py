@@ -1,7 +1,5 @@
 """Fixtures that run the standalone image with Docker Compose."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -5,28 +5,22 @@
 `PYTHONPATH=tests/cluster`. The containers have no internet access.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.support.programs.debian_packages import unpacked
 from tests.support.timeouts import LONG_TIMEOUT
 
+from clusters.recipe import Recipe
 from clusters.testbed import Testbed
 from clusters.tools import cache_root, run, search_path, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusters.recipe import Recipe
 
 ROOT = Path(__file__).parents[2]
 IMAGE = "rollbook/standalone"

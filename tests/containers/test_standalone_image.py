@@ -1,7 +1,5 @@
 """Tests the standalone image in real containers. The unit tests cover its variables and import formats."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Fixtures that run real registries and Prometheus as processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util

@@ -1,7 +1,5 @@
 """Evaluates the chart's alerts with a real Prometheus to check that each fires only when it should."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

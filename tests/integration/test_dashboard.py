@@ -1,7 +1,5 @@
 """Every query of the chart's dashboard finds data in a real Prometheus."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

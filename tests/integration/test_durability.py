@@ -1,7 +1,5 @@
 """Acknowledged writes survive a SIGKILL right after the response."""
 
-from __future__ import annotations
-
 import random
 
 from tests.support.storage.crash_recovery import run_crash_recovery_rounds

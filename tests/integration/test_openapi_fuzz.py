@@ -5,8 +5,6 @@ rejected, valid requests must be accepted, and no request may cause a 5xx. ``fuz
 that JSON Schema cannot express.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

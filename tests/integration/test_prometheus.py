@@ -1,7 +1,5 @@
 """A real Prometheus discovers scrape targets in the registry and picks up changes."""
 
-from __future__ import annotations
-
 from tests.support.programs import prometheus_server
 from tests.support.registry.catalog import an_entry
 

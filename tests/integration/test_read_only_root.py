@@ -3,8 +3,6 @@
 The tests create a mount namespace, so they need root.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

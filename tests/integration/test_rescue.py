@@ -1,7 +1,5 @@
 """The documented commands recover a damaged ``rulings.db`` without a backup."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

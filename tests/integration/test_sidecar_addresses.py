@@ -3,8 +3,6 @@
 The machine is a network namespace, so the tests need root.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

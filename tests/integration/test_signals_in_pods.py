@@ -3,8 +3,6 @@
 The pod is built from real Linux namespaces, so the test needs root.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Small, short runs of the soak test, ``benchmarks/soak``."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

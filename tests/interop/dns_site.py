@@ -1,7 +1,5 @@
 """A registry and a sidecar that serves DNS, and the programs that query it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

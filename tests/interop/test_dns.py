@@ -1,7 +1,5 @@
 """Runs the DNS guide's examples with dig, CoreDNS and HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import subprocess

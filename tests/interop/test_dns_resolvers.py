@@ -1,7 +1,5 @@
 """Resolves names as programs do: with glibc through a forwarder, with nginx, and through a BIND stub zone."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

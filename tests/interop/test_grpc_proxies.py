@@ -1,7 +1,5 @@
 """HTTP/2 proxies can reach the gRPC port, although it does not offer them a dynamic HPACK table."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 

@@ -1,7 +1,5 @@
 """Compares what `rollbook config import` reads from a script with what MariaDB holds after running it."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import gzip

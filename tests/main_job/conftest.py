@@ -1,7 +1,5 @@
 """Fixtures that provide a fake API server and a sample application for end-to-end tests."""
 
-from __future__ import annotations
-
 import contextlib
 
 import aiohttp

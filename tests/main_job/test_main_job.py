@@ -1,7 +1,5 @@
 """End-to-end tests of the core workflows, in which the components under test run as processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pty

@@ -1,7 +1,5 @@
 """A sidecar holds its Nacos application back until the registry is up, and reports an interrupted start."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """The operator, a sidecar, and the registry make the instances of a Nacos client follow its pod."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime as dt

@@ -1,7 +1,5 @@
 """A pod's port stays offline whether the operator, the sidecar, or the application registers it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

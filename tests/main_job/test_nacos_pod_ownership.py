@@ -4,8 +4,6 @@ The sidecar connects from loopback, which simulates a registry in a mesh. An unr
 that started while the operator was down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A sidecar relays its application's Nacos connections, and the registry treats them as the pod's."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The relay moves requests for the default Nacos namespace into the pod's Rollbook namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

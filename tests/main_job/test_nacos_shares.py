@@ -1,7 +1,5 @@
 """The lists of Nacos callers behind a sidecar reflect weight overrides, slow start, and zone preference."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """What a registry that authenticates pods reveals about other Rollbook namespaces."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -1,7 +1,5 @@
 """End-to-end tests of a canary at 0% while the registry is replaced by one that has lost its records."""
 
-from __future__ import annotations
-
 import json
 import signal
 

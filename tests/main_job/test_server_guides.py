@@ -1,7 +1,5 @@
 """Runs the commands from the guides for setting up, backing up, and repairing a registry on a server."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

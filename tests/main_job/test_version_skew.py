@@ -1,7 +1,5 @@
 """Mixes the current programs with those of the oldest revision that can be upgraded, as an upgrade does."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Fixtures for real etcd, and for registries on emulated hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 

@@ -1,7 +1,5 @@
 """Three lightly loaded replicas cope with stale, full, and lost disks, and with wall clock jumps."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -5,8 +5,6 @@ atomically between its request and its response, regardless of which replica han
 :mod:`linearizability`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

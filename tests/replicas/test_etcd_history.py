@@ -1,7 +1,5 @@
 """Old values are erased from every file of a real etcd that is started the way the chart starts it."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """etcd members that are started as in the chart form a single cluster and survive the loss of a disk."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

@@ -1,7 +1,5 @@
 """The memory of a real etcd member that is started the way the chart starts it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

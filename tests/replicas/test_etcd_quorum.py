@@ -1,7 +1,5 @@
 """Real etcd: the registry reports whether the cluster can lose another member."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

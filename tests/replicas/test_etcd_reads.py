@@ -1,7 +1,5 @@
 """Configuration reads stay linearizable while one member of a real etcd cluster is frozen."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Real etcd with a small quota: the registry reports its space, and reclaims it only if it is allowed to."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """The record store loses no acknowledged write while real etcd members crash, stall, and restart."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import random

@@ -1,7 +1,5 @@
 """Tests for the fault injection harness itself."""
 
-from __future__ import annotations
-
 from fleet import Fleet
 from fleet.fleet import until
 from fleet.load import StallTracker

@@ -4,8 +4,6 @@ The seed determines the order of the faults, the affected replicas, and each cli
 timing. ``make test-guarantees`` sets a fixed seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import os

@@ -1,7 +1,5 @@
 """Tests that the history checker rejects each kind of violation, and accepts what the guarantees allow."""
 
-from __future__ import annotations
-
 import pytest
 
 from guarantees.history import VALID, History, Operation, Period

@@ -6,22 +6,17 @@ laptop uses a VPN with NAT, so the registry sees three addresses for it: its app
 connections come from the router's address, which is inside the shared network.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
-from typing import TYPE_CHECKING
 
 import aiohttp
 import pytest
 from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT, until
 
 from fleet import HTTP, Fleet, Host
+from sdks import Sdk
 from sdks.frameworks import APPLICATION_LEVEL, INTERFACE_LEVEL, INTERFACE_SERVICE, Applications
-
-if TYPE_CHECKING:
-    from sdks import Sdk
 
 pytestmark = pytest.mark.timeout(4 * LONG_TIMEOUT)
 

@@ -1,7 +1,5 @@
 """A registry process with a real etcd holds only one copy of its configurations, in memory and on disk."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import shutil

@@ -4,8 +4,6 @@ All tests share one fleet and its load. The publishers never stop, so a subscrib
 removed or unhealthy has found a bug (see :mod:`fleet.load`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Fixtures that run registries in-process or as subprocesses."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 

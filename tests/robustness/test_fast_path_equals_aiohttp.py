@@ -5,8 +5,6 @@ Their responses must match byte for byte, and their catalogs must end up identic
 parsers agree on request boundaries, which prevents request smuggling.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -4,8 +4,6 @@ Run with ``-s`` to see the cost of every case. A case fails only if its stall ex
 because a single measurement of CPU time can vary that much.
 """
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Many slow, idle or oversized connections to a registry process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource

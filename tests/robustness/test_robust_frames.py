@@ -1,7 +1,5 @@
 """An invalid frame is rejected or closes its session, and the catalog stays consistent."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

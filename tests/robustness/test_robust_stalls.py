@@ -1,7 +1,5 @@
 """Time during which the registry itself is stalled does not count toward instance timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The configurable timeouts for clients that are slow, idle, or not reading."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Peers that vanish without closing their connections, and subscribers that stop reading."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

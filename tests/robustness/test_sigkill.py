@@ -1,7 +1,5 @@
 """Longer runs of the SIGKILL tests from the unit suite."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

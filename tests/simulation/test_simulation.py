@@ -4,8 +4,6 @@
 (default: 1).
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

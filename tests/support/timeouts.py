@@ -4,8 +4,6 @@ These timeouts are never part of what a test asserts, so they are far longer tha
 show that something happens without waiting for one of Rollbook's timers, set that timer to ``NEVER``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Isolates the unit tests, which run many Rollbook components in one process."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """Tests that caches of parsed input stay small when clients send the largest values that are accepted."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks that decisions depend on the fields of an error, and not on its message."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -3,8 +3,6 @@
 ``tests/fixtures/format-1`` contains the samples from ``format_samples`` as the first release wrote them.
 """
 
-from __future__ import annotations
-
 import shutil
 from types import SimpleNamespace
 

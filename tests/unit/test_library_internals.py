@@ -1,7 +1,5 @@
 """Tests that undocumented aiohttp and kopf APIs are used in only one module per library."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """Structural rules that the contracts in ``.importlinter`` cannot express."""
 
-from __future__ import annotations
-
 import configparser
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks the properties of the GitHub workflows that their linters do not cover."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

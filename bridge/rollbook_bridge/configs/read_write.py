@@ -1,14 +1,13 @@
 """Reads and writes configurations on each side. All keys use Rollbook's names for the namespaces."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Hashable
+from typing import Final
 
 import msgspec
 
-from rollbook import events
-from rollbook.configs import ConfigRef, ConfigVersion
+from rollbook import Client, events
+from rollbook.configs import ConfigRef, ConfigSubscription, ConfigVersion
 from rollbook.errors import Problem
 from rollbook.model.config_responses import ConfigHistory, ConfigInfo
 from rollbook.model.configs import (
@@ -16,24 +15,17 @@ from rollbook.model.configs import (
     IF_VERSION_HEADER,
     SOURCE_HEADER,
     VERSION_HEADER,
+    ConfigKey,
     compute_md5,
     make_config_key,
     make_precondition,
 )
-from rollbook.net.http_client import config_url_path, make_scope_query
+from rollbook.net.http_client import HttpClient, config_url_path, make_scope_query
 from rollbook.net.http_requests import choose_http_client
 from rollbook_bridge.configs.core.copy_rules import MAPPING_GROUP
 from rollbook_bridge.configs.core.versions_and_steps import CLOCK_MARGIN, Version
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
-
-    from rollbook import Client
-    from rollbook.configs import ConfigSubscription
-    from rollbook.model.configs import ConfigKey
-    from rollbook.net.http_client import HttpClient
-    from rollbook_common.nacos_client.grpc_requests import RemoteConnection
-    from rollbook_common.nacos_client.listings import RemoteServer
+from rollbook_common.nacos_client.listings import RemoteServer
+lazy from rollbook_common.nacos_client.grpc_requests import RemoteConnection
 
 CREATE_ONLY: Final = "0"
 """Nacos accepts any expected hash for a configuration that does not exist, and no content has this hash."""

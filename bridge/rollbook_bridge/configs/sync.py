@@ -4,18 +4,18 @@ Pushes and polls only mark a configuration as changed. A few workers then read i
 out the planned steps, so memory holds only the content that is being copied at that moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
 import functools
 import random
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Final
 
 import structlog
 
+from rollbook import Client
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook_bridge.configs.core.copy_deletion import check_deletion, is_mass_deletion
@@ -26,21 +26,14 @@ from rollbook_bridge.configs.core.retries import (
     TRANSIENT_CODES,
     compute_retry_delay,
 )
-from rollbook_bridge.configs.core.versions_and_steps import EXPORT, IMPORT, Policy, Step
+from rollbook_bridge.configs.core.versions_and_steps import EXPORT, IMPORT, Policy, Step, Version
 from rollbook_bridge.configs.core.write_delays import SETTLE_TIME, WriteGuard
 from rollbook_bridge.configs.core.write_limit import WriteLimit
 from rollbook_bridge.configs.read_write import LocalConfigs, RemoteConfigs, make_stamp
-from rollbook_bridge.status import Planned, Skipped
+from rollbook_bridge.settings import BridgeSettings
+from rollbook_bridge.status import BridgeStatus, Planned, Skipped
+from rollbook_common.nacos_client.listings import RemoteServer
 from rollbook_common.program.waiting import wait_for_event
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Hashable
-
-    from rollbook import Client
-    from rollbook_bridge.configs.core.versions_and_steps import Version
-    from rollbook_bridge.settings import BridgeSettings
-    from rollbook_bridge.status import BridgeStatus
-    from rollbook_common.nacos_client.listings import RemoteServer
 
 log = structlog.get_logger("rollbook.bridge")
 

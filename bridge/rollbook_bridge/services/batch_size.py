@@ -4,16 +4,13 @@ Nacos replicates all instances of a connection in one message whenever any of th
 contains their JSON in Base64, and the other nodes reject it above 10 MiB and keep their old state.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
-if TYPE_CHECKING:
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_bridge.services.copy_rules import Copies
+from rollbook.model import Instance
+from rollbook.model.identifiers import ServiceKey
+from rollbook_bridge.services.copy_rules import Copies
 
 MAX_SHARED_BYTES: Final = 4 * 2**20
 """The limit for a connection with several services. Smaller messages make each change cheaper for Nacos."""

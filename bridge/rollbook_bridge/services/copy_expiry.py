@@ -5,8 +5,6 @@ or a service is unreadable, the copies are kept for ``--keep-for``. After a reco
 they are kept for up to `RESTART_GRACE`, because a restarted server is empty until its clients return.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 RESTART_GRACE: Final = 45.0

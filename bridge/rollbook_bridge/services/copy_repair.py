@@ -1,19 +1,13 @@
 """What this replica has published for one service on one side, and when that needs repair."""
 
-from __future__ import annotations
+from collections.abc import Iterable, Iterator
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from rollbook_bridge.services.copy_rules import copy_key, is_exportable
+from rollbook.errors import Problem
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
+from rollbook_bridge.services.copy_rules import Copies, Drift, copy_key, is_exportable
 from rollbook_common.api.bridge_report import ORIGIN_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from rollbook.errors import Problem
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook_bridge.services.copy_rules import Copies, Drift
 
 REPAIR_DELAYS: Final = (1.5, 3.0, 15.0, 60.0)
 """Seconds before each attempt to repair the same drift. The first allows for the delay of a push."""

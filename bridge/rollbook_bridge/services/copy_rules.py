@@ -11,10 +11,9 @@ be abandoned, next to which a healthy copy is listed. Copies contain nothing tha
 the bridge, so the registries merge the copies of all replicas.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -31,9 +30,6 @@ from rollbook_common.nacos_client.copy_marks import (
     mark_export,
     mark_import,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 Address = tuple[str, int]
 Copies = dict[InstanceKey, Instance]

@@ -5,16 +5,16 @@ survivor's. Registering the same address again supersedes them. A *repair* does 
 copies that a side has lost. ``replica_corrections`` explains how to remove another replica's outdated copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from rollbook.errors import Problem
+from rollbook.model import Instance
+from rollbook.model.identifiers import ServiceKey
 from rollbook_bridge.services.batch_size import (
     MAX_CONNECTION_BYTES,
     MAX_SERVICE_BYTES,
@@ -23,25 +23,23 @@ from rollbook_bridge.services.batch_size import (
     measure_batch,
 )
 from rollbook_bridge.services.copy_repair import Publication
-from rollbook_bridge.services.copy_rules import RemoteList, find_drift
-from rollbook_bridge.services.remote_connection_pool import decode_instance, encode_instances, send_accepted
+from rollbook_bridge.services.copy_rules import Copies, Drift, RemoteList, find_drift
+from rollbook_bridge.services.local_sessions import LocalSide
+from rollbook_bridge.services.remote_connection_pool import (
+    Link,
+    RemoteSide,
+    decode_instance,
+    encode_instances,
+    send_accepted,
+)
 from rollbook_bridge.services.replica_corrections import DISPUTE_DELAY, EXPORT_DISPUTE_DELAY, Corrections
 from rollbook_bridge.services.session_limits import is_rejection
+from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.nacos_client.copy_marks import is_marked_export
 from rollbook_common.nacos_client.grpc_channel import HANDOVER_TIME
+from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 from rollbook_common.nacos_client.instance_catalog import list_all_instances
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_bridge.services.copy_rules import Copies, Drift
-    from rollbook_bridge.services.local_sessions import LocalSide
-    from rollbook_bridge.services.remote_connection_pool import Link, RemoteSide
-    from rollbook_bridge.settings import BridgeSettings
-    from rollbook_common.nacos_client.grpc_requests import RemoteConnection, RemoteService
-    from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
+lazy from rollbook_common.nacos_client.grpc_requests import RemoteConnection, RemoteService
 
 
 class BridgedService:

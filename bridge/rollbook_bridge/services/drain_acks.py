@@ -4,15 +4,11 @@ The bridge defers its acknowledgment of a change until the remote side has accep
 :data:`MAX_ACK_DELAY` seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.identifiers import ServiceKey
+from rollbook.model.identifiers import ServiceKey
 
 MAX_ACK_DELAY: Final = 4.0
 """How long a slow remote side can delay an acknowledgment. The default ``--ack-timeout`` is 10 seconds."""

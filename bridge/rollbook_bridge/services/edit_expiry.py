@@ -9,34 +9,29 @@ It does so when it withdraws a copy, and periodically while an edited copy exist
 long as any replica exports the copy, and expires even if all replicas are killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem
 from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey, ServiceKey
 from rollbook_bridge.remote_is_self_check import fetch_remote_boot_ids
+from rollbook_bridge.services.copy_rules import Copies
 from rollbook_bridge.services.remote_connection_pool import decode_instance, encode_instances
 from rollbook_bridge.services.session_limits import is_rejection
+from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_common.nacos.messages import GrpcInstance
 from rollbook_common.nacos_client.copy_marks import is_marked_export, mark_export
 from rollbook_common.nacos_client.instance_catalog import list_all_instances
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_bridge.services.copy_rules import Copies
-    from rollbook_bridge.settings import BridgeSettings
-    from rollbook_common.nacos.messages import GrpcInstance
-    from rollbook_common.nacos_client.grpc_requests import RemoteConnection
-    from rollbook_common.nacos_client.listings import RemoteServer
+from rollbook_common.nacos_client.listings import RemoteServer
+lazy from rollbook_common.nacos_client.grpc_requests import RemoteConnection
 
 log = structlog.get_logger("rollbook.bridge")
 

@@ -6,25 +6,20 @@ because an operator may since have edited the native instance too, and Nacos doe
 a setting was meant for.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.errors import Problem
+from rollbook.model import Instance
+from rollbook.model.identifiers import ServiceKey
 from rollbook_bridge.services.copy_rules import is_service_selected
 from rollbook_bridge.services.remote_connection_pool import decode_instance
-from rollbook_bridge.status import Skipped
+from rollbook_bridge.settings import BridgeSettings
+from rollbook_bridge.status import BridgeStatus, Skipped
 from rollbook_common.nacos_client.copy_marks import MARK_KEYS, has_leftover_edit
 from rollbook_common.nacos_client.instance_catalog import list_all_instances
-
-if TYPE_CHECKING:
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_bridge.settings import BridgeSettings
-    from rollbook_bridge.status import BridgeStatus
-    from rollbook_common.nacos_client.listings import RemoteServer
+from rollbook_common.nacos_client.listings import RemoteServer
 
 # Offline instances are never pushed, so they are polled, at a slow pace that follows --poll-interval.
 POLLS_PER_PASS: Final = 6

@@ -3,30 +3,22 @@
 Separate sessions publish the copies, so that a backlog of registrations cannot delay acknowledgments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
-from rollbook import events
+from rollbook import Client, events
 from rollbook.errors import Problem
-from rollbook.model import Entry, check_local_entry
-from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
+from rollbook.model import Entry, Instance, check_local_entry
+from rollbook.model.identifiers import DEFAULT_GROUP, InstanceKey, ServiceKey
 from rollbook.patterns import Pattern
+from rollbook.protocol import Ack
 from rollbook_bridge.services.copy_rules import is_service_selected
 from rollbook_bridge.services.session_limits import SessionLimits
+from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.api.rejections import PROBE_SERVICE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from rollbook import Client
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook.protocol import Ack
-    from rollbook_bridge.settings import BridgeSettings
 
 OVERFLOW_LISTING_INTERVAL: Final = 60.0
 """How often the bridge lists a namespace that has more services than one session can subscribe to."""

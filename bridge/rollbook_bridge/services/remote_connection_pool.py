@@ -1,31 +1,25 @@
 """The bridge's connections to the remote side, and the batches that it publishes over them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final
 
 from rollbook.backoff import compute_backoff
 from rollbook.errors import Problem
 from rollbook.model import Instance
-from rollbook.model.identifiers import DEFAULT_CLUSTER, check_ip, format_instance_key
+from rollbook.model.identifiers import DEFAULT_CLUSTER, InstanceKey, ServiceKey, check_ip, format_instance_key
 from rollbook.model.limits import MAX_WEIGHT
 from rollbook_bridge.services.batch_size import MAX_SHARED_BYTES, BatchSize
+from rollbook_bridge.services.copy_rules import Copies
 from rollbook_bridge.services.session_limits import SessionLimits, is_rejection
 from rollbook_common.nacos.messages import GrpcInstance
 from rollbook_common.nacos.split_weights import restore_weight
 from rollbook_common.nacos_client.copy_marks import measure_metadata
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_bridge.services.copy_rules import Copies
-    from rollbook_common.nacos_client.grpc_requests import RemoteConnection, RemoteService
-    from rollbook_common.nacos_client.listings import RemoteServer
+from rollbook_common.nacos_client.listings import RemoteServer
+lazy from rollbook_common.nacos_client.grpc_requests import RemoteConnection, RemoteService
 
 MIN_BACKOFF: Final = 0.05
 MAX_BACKOFF: Final = 2.0

@@ -15,22 +15,16 @@ the other nodes keep its connections' copies for three minutes, and Nacos lists 
 address. Subscriptions omit disabled instances, so a stale replica reads the tombstones from the full list.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 
-from rollbook_bridge.services.copy_rules import copy_key, is_copy_from
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
+from rollbook_bridge.services.copy_rules import Copies, copy_key, is_copy_from
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook_bridge.services.copy_rules import Copies
-
-    _Versions = dict[InstanceKey, list[Instance]]
+type _Versions = dict[InstanceKey, list[Instance]]
 
 TOMBSTONE_KEY: Final = "rollbook.stopped"
 

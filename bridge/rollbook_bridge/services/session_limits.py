@@ -1,14 +1,10 @@
 """Rollbook's limits for one session or connection. The bridge opens more of them to stay within these."""
 
-from __future__ import annotations
-
 import dataclasses
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from rollbook.errors import Problem
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME
-
-if TYPE_CHECKING:
-    from rollbook.errors import Problem
 
 _LIMIT_BY_SETTING: Final = {"--max-entries": "entries", "--max-subscriptions": "subscriptions"}
 

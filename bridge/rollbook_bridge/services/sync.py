@@ -4,16 +4,16 @@ An event on either side only queues its service for a worker, so the work is pro
 change. Apart from the list of remote names, nothing is read for all services at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from typing import Final
 
+from rollbook import Client
 from rollbook.errors import Problem
-from rollbook.model.identifiers import NO_PORT
+from rollbook.model.identifiers import NO_PORT, InstanceKey, ServiceKey
 from rollbook_bridge.services.copy_expiry import OutageGrace
 from rollbook_bridge.services.copy_repair import name_reason
 from rollbook_bridge.services.copy_rules import RemoteList, is_copy_from, is_service_selected
@@ -22,21 +22,13 @@ from rollbook_bridge.services.drain_acks import HeldAcks
 from rollbook_bridge.services.edit_expiry import EditExpiry
 from rollbook_bridge.services.leftover_edits import report_leftover_edits
 from rollbook_bridge.services.local_sessions import LocalSide, find_invalid_value
-from rollbook_bridge.services.remote_connection_pool import RemoteSide
-from rollbook_bridge.status import Planned, Skipped
+from rollbook_bridge.services.remote_connection_pool import Link, RemoteSide
+from rollbook_bridge.settings import BridgeSettings
+from rollbook_bridge.status import BridgeStatus, Planned, Skipped
 from rollbook_common.nacos_client.copy_marks import NACOS_METADATA_LIMIT, is_native, measure_metadata
+from rollbook_common.nacos_client.listings import RemoteServer
 from rollbook_common.program.pacing import Pacer
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
-
-    from rollbook import Client
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_bridge.services.remote_connection_pool import Link
-    from rollbook_bridge.settings import BridgeSettings
-    from rollbook_bridge.status import BridgeStatus
-    from rollbook_common.nacos_client.grpc_requests import RemoteService
-    from rollbook_common.nacos_client.listings import RemoteServer
+lazy from rollbook_common.nacos_client.grpc_requests import RemoteService
 
 KIND: Final = "instances"
 WORKERS: Final = 32

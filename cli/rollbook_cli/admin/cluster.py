@@ -4,10 +4,9 @@ Each replica reports only its own view of the cluster, including digests of its 
 every replica that it can reach and compares the digests.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import click
 
@@ -16,9 +15,6 @@ from rollbook_cli.output.formats import output_option, print_result, select_fiel
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _SERVING_RANKS: Final = ("provisional", "ready")
 

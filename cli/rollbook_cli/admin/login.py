@@ -1,7 +1,5 @@
 """Implements ``rollbook login``, ``rollbook logout``, ``rollbook whoami`` and ``rollbook context``."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

@@ -1,8 +1,5 @@
 """Implements ``rollbook namespace``, which manages the titles and quotas of Rollbook namespaces."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import click
@@ -11,6 +8,7 @@ import msgspec
 from rollbook.model.records import Namespace
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.completion import NAMESPACE_NAME
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.conditional_writes import require_unchanged, retry_if_changed
 from rollbook_cli.connection.namespace_titles import (
     TITLE_PREFIX,
@@ -23,9 +21,6 @@ from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import Namespaces, NamespaceShown
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 async def fetch_namespaces(api: ApiClient) -> list[NamespaceShown]:

@@ -1,15 +1,10 @@
 """Reads passwords while an event loop is running."""
 
-from __future__ import annotations
-
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from rollbook_cli.subcommand_base import handle_interrupts
 from rollbook_common.settings import password_input
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def read_password(prompt: str, file: Path | None, *, confirm: bool) -> str:

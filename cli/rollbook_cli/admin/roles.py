@@ -4,11 +4,10 @@ A role gives a set of subjects, such as users or service accounts, a list of gra
 write access to the configurations or services that match a pattern.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 from urllib.parse import quote
 
 import click
@@ -16,18 +15,13 @@ import msgspec
 
 from rollbook.model.identifiers import make_service_key
 from rollbook.patterns import matches_wildcards
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.conditional_writes import require_unchanged, retry_if_changed
 from rollbook_cli.connection.namespace_titles import reject_titles
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 READ: Final = "read"
 PROPOSE: Final = "propose"

@@ -1,22 +1,17 @@
 """Implements ``rollbook user``, which manages users and ends people's sessions."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import click
 
 from rollbook_cli.admin.passwords import read_password
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import EndedSessions, UserList, UserShown
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("get")

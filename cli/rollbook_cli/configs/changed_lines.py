@@ -1,7 +1,5 @@
 """Prints the lines that a command is about to change. Secrets are masked, because scripts log this output."""
 
-from __future__ import annotations
-
 import click
 
 from rollbook_common.configs.secret_masking import mask_change

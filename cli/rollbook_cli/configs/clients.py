@@ -1,8 +1,6 @@
 """The ``rollbook config clients`` command, which shows whether clients have the current content."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -11,16 +9,13 @@ from rollbook.model.configs import FORMAL
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import data_id_argument
 from rollbook_cli.configs.kept_clients import describe_kept_clients, make_key
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api import config_delivery
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 _PRINTED_FIELDS: Final = (
     "name",

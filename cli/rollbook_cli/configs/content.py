@@ -3,12 +3,11 @@
 Content is handled as bytes, so that line endings and byte order marks survive a round trip.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 import click
@@ -22,18 +21,13 @@ from rollbook.model.identifiers import check_data_id
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
 from rollbook_cli.completion import CONFIG_NAME
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.output import exit_codes
 from rollbook_cli.subcommand_base import handle_interrupts
+from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_common.files.text_encoding import convert_to_utf8
 from rollbook_common.program.progress import track_progress
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook_cli.connection.api_client import ApiClient
-
 
 STANDARD_INPUT: Final = "-"
 
@@ -242,8 +236,6 @@ def check_text(text: bytes, name: str) -> bytes:
 
 def warn_of_syntax_error(data_id: str, text: bytes, config_type: str) -> None:
     """Print the same findings that the console shows when it reviews this content."""
-    from rollbook_common.configs.syntax import find_publish_warnings  # noqa: PLC0415  # slow to import
-
     for finding in find_publish_warnings(data_id, text.decode(), config_type):
         click.echo(f"Warning: {data_id}: {finding}", err=True)
 

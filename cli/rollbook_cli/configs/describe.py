@@ -1,9 +1,7 @@
 """The ``rollbook config describe`` command, which ``rollbook describe config`` also runs."""
 
-from __future__ import annotations
-
 import textwrap
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -11,15 +9,12 @@ from rollbook.patterns import matches_wildcards
 from rollbook_cli.completion import CONFIG_NAME
 from rollbook_cli.configs.clients import fetch_client_report
 from rollbook_cli.configs.content import PRINTED_FIELDS, fetch_config_pages
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import describe_namespace, warn_of_unknown_namespace
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.tables import make_visible
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("describe")

@@ -1,23 +1,18 @@
 """The ``rollbook config detach`` command, which makes the copies that a bridge has imported writable."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 
+from rollbook.model.config_responses import ConfigInfo
 from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, IF_VERSION_HEADER
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.configs.content import change_after_question, data_id_pattern_argument, fetch_config_pages
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.namespace_titles import describe_namespace
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from rollbook.model.config_responses import ConfigInfo
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("detach", writes=True)

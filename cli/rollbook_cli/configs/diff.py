@@ -3,11 +3,9 @@
 Terminal output is colored, while a redirected diff of two versions is a valid patch unless it masks a secret.
 """
 
-from __future__ import annotations
-
 import io
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -15,6 +13,7 @@ from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.changed_lines import reveal_option, reveals_secrets
 from rollbook_cli.configs.content import data_id_argument, fetch_formal_text, read_text_argument
 from rollbook_cli.configs.key_commands import compare_contents, describe_differences, fetch_keyed_content
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.namespace_titles import resolve_namespace
 from rollbook_cli.output import exit_codes
 from rollbook_cli.subcommand_base import api_command
@@ -26,9 +25,6 @@ from rollbook_common.configs.text_diff import (
     unify_line_ends,
 )
 from rollbook_common.program.terminal_output import style
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 _COLORS: Final = {"-": "red", "+": "green", "@": "cyan"}
 _NO_OTHER_CHANGES: Final = "There are no other changes.\n"

@@ -1,22 +1,19 @@
 """Reads and writes a directory as an unpacked archive of configurations."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
 import stat
+from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from rollbook.errors import Problem
 from rollbook_common.configs.archive import ArchivedConfig, Loss, iter_metadata_file
 from rollbook_common.configs.archive_files import SourceFile, normalize_name
 from rollbook_common.configs.archive_layout import METADATA_FILE, METADATA_FILES, is_clutter
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from pathlib import Path
+lazy from rollbook_common.configs.archive_metadata import parse_metadata
 
 MAX_WATCHED_FILES: Final = 20_000
 
@@ -154,8 +151,6 @@ def _replace_file(path: Path, parts: Iterable[bytes]) -> None:
 
 def read_export_origins(path: Path) -> dict[str, str]:
     """If a path is a group or a file inside an export, return the origin of each exported configuration."""
-    from rollbook_common.configs.archive_metadata import parse_metadata  # noqa: PLC0415  # loads PyYAML
-
     group = path.resolve() if path.is_dir() else path.resolve().parent
     with contextlib.suppress(OSError, ValueError):
         items = parse_metadata((group.parent / METADATA_FILE).read_bytes(), MAX_WATCHED_FILES)
@@ -168,8 +163,6 @@ def list_config_files(directory: Path) -> dict[Path, str]:
 
     Hidden files are skipped, except for export metadata and the configurations that it lists.
     """
-    from rollbook_common.configs.archive_metadata import parse_metadata  # noqa: PLC0415  # loads PyYAML
-
     metadata, items = directory / METADATA_FILE, []
     if metadata.is_file():
         with contextlib.suppress(ValueError):  # The file may be in the middle of an edit.

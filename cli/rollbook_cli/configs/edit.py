@@ -1,14 +1,13 @@
 """The ``rollbook config edit`` command, which preserves the edits if they cannot be published."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil
 import signal
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from types import TracebackType
+from typing import Final, Self
 
 import click
 
@@ -31,14 +30,9 @@ from rollbook_cli.configs.content import (
 )
 from rollbook_cli.configs.diff import format_text_diff, print_diff
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.subcommand_base import api_command, handle_interrupts
 from rollbook_common.configs.formats import select_format
-
-if TYPE_CHECKING:
-    from types import TracebackType
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 MAX_FILE_NAME_LENGTH: Final = 100
 _ANSWER: Final = click.Choice(["y", "n", "e"])

@@ -1,8 +1,6 @@
 """The ``rollbook config get`` and ``rollbook config list`` commands."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -14,6 +12,7 @@ from rollbook.model.configs import (
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
 from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_pattern_argument, fetch_config_pages
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.namespace_titles import (
     add_title_column,
     describe_namespace,
@@ -23,10 +22,6 @@ from rollbook_cli.connection.namespace_titles import (
 from rollbook_cli.output.formats import TABLE, WIDE, format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from rollbook.model.config_responses import ConfigInfo
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("list")

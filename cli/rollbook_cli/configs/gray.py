@@ -1,9 +1,6 @@
 """Implements ``rollbook config gray``, which releases new content to selected clients first."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import click
@@ -34,13 +31,10 @@ from rollbook_cli.configs.content import (
     warn_of_syntax_error,
 )
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 async def _fetch_releases(api: ApiClient, data_id: str) -> list[GrayVersion]:

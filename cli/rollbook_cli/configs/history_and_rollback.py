@@ -1,9 +1,6 @@
 """The ``rollbook config history`` and ``rollbook config rollback`` commands."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,12 +8,10 @@ from rollbook.model.config_responses import ConfigHistory, ConfigInfo
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_argument, make_note_query, note_option
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("history")

@@ -5,8 +5,6 @@ of only one configuration in memory at a time, so they can transfer an installat
 therefore reads a file again for each step: to plan the changes, to check its syntax, and to publish it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import io
@@ -15,15 +13,16 @@ import re
 import shutil
 import tempfile
 import zipfile
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple
 from urllib.parse import quote
 
 import click
 
 from rollbook.errors import Problem
-from rollbook.model.config_responses import ConfigHistory
+from rollbook.model.config_responses import ConfigHistory, ConfigInfo
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, ConfigKey, compute_md5, guess_config_type
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.net.http_client import config_url_path, make_scope_query
@@ -38,7 +37,7 @@ from rollbook_cli.configs.content import (
 )
 from rollbook_cli.configs.directories import DirectoryWriter, iter_directory_files, read_export_origins
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.connection.namespace_titles import describe_namespace, format_namespace
 from rollbook_cli.connection.write_target import check_write_target, find_unread_namespaces
@@ -67,15 +66,9 @@ from rollbook_common.program.progress import track_progress
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
+lazy from rollbook_cli.configs.sql.dump import SqlDump
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator
-
-    from rollbook.model.config_responses import ConfigInfo
-    from rollbook_cli.configs.sql.dump import SqlDump
-    from rollbook_cli.connection.api_client import ApiClient
-
-    _Source = ConfigArchive | SqlDump
+type _Source = ConfigArchive | SqlDump
 
 ALL_GROUPS: Final = "*"
 
@@ -298,8 +291,6 @@ def _open_script(source: Path, file: BinaryIO, namespace: str) -> SqlDump:
         raise click.ClickException(
             f"{source} is not a zip file, and SQL files require sqlglot.\n{format_install_hint('sql')}"
         )
-    from rollbook_cli.configs.sql.dump import SqlDump  # noqa: PLC0415  # optional dependency
-
     try:
         return SqlDump(file, namespace)
     except Problem as problem:

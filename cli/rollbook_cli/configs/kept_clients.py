@@ -1,22 +1,16 @@
 """Warns that a gray release keeps some clients from a regular version that was just published."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
-from typing import TYPE_CHECKING
+from collections.abc import Collection
 
 import click
 
 from rollbook.model.config_responses import ConfigClients
 from rollbook.model.configs import FORMAL, ConfigKey
 from rollbook.net.http_client import config_url_path, make_scope_query
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 def make_key(api: ApiClient, data_id: str) -> ConfigKey:

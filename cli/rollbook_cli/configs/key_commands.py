@@ -1,9 +1,7 @@
 """The ``rollbook config promote`` and ``rollbook config set`` commands, which change individual keys."""
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import click
 
@@ -23,7 +21,7 @@ from rollbook_cli.configs.content import (
 )
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.configs.search import warn_of_placeholders
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import describe_namespace, resolve_namespace
 from rollbook_cli.subcommand_base import CommandWithValues, api_command
 from rollbook_common.configs.formats import select_format
@@ -33,6 +31,7 @@ from rollbook_common.configs.keys.comparison import (
     REORDERED,
     RESPELLED,
     Comparison,
+    Pair,
     UnparsableError,
 )
 from rollbook_common.configs.keys.model import DEFAULT_PROFILE, KeyedContent, format_name, relax_name
@@ -40,12 +39,6 @@ from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.keys.promotion import find_differences, promote, set_value
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
 from rollbook_common.program.terminal_output import make_visible
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_common.configs.keys.comparison import Pair
 
 profile_option = click.option(
     "--profile",

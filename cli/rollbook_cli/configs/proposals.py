@@ -1,10 +1,7 @@
 """Implements ``rollbook config propose`` and ``rollbook config proposal``, which review changes first."""
 
-from __future__ import annotations
-
 import signal
 import sys
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -25,14 +22,12 @@ from rollbook_cli.configs.content import (
 from rollbook_cli.configs.diff import format_diff, make_reveal_query
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.configs.key_commands import warn_of_edit
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.output.formats import format_time, output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.secret_masking import mask_secrets
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 def _check_etag(_: click.Context, __: click.Parameter, value: str | None) -> str | None:

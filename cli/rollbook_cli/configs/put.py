@@ -1,9 +1,5 @@
 """The ``rollbook config put`` command."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import click
 
 from rollbook.errors import Problem
@@ -19,10 +15,8 @@ from rollbook_cli.configs.content import (
     warn_of_syntax_error,
 )
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.subcommand_base import api_command
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("put", writes=True)

@@ -1,9 +1,7 @@
 """The ``rollbook config replace`` command."""
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 
@@ -22,18 +20,13 @@ from rollbook_cli.configs.content import (
 )
 from rollbook_cli.configs.key_commands import dry_run_option
 from rollbook_cli.configs.search import MAX_TEXT_LENGTH, fetch_matches
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import fetch_titles, format_namespace
 from rollbook_cli.subcommand_base import CommandWithValues, api_command, is_option_given
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.text_replacement import Replacement
 from rollbook_common.program.terminal_output import make_visible, style
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("replace", writes=True, cls=CommandWithValues)

@@ -1,13 +1,12 @@
 """Implements ``rollbook config rollout``, which extends a gray release in steps and watches its clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import click
 
@@ -17,6 +16,7 @@ from rollbook_cli.configs.content import STANDARD_INPUT, data_id_argument, note_
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.configs.proposals import describe_outdated, etag_option, proposal_url_path, review_proposal
 from rollbook_cli.configs.rollout_release import RolloutRelease
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, YAML, print_result
 from rollbook_cli.subcommand_base import api_command
@@ -32,11 +32,6 @@ from rollbook_common.rollouts.settings import (
     parse_steps,
 )
 from rollbook_common.settings.declarations import option_type
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 def _parse_steps(_: click.Context, __: click.Parameter, value: str) -> tuple[float, ...]:

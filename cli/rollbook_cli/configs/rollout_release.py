@@ -5,12 +5,10 @@ the registry is unavailable. A retried write can fail because its first attempt 
 is followed by a look at the actual state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from rollbook.model.config_responses import (
     ConfigClients,
@@ -34,15 +32,11 @@ from rollbook.model.configs import (
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import warn_of_syntax_error
 from rollbook_cli.configs.kept_clients import format_stop_command, make_key
-from rollbook_cli.connection.api_client import RefusedError, UnreachableError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError, UnreachableError
 from rollbook_common.configs.syntax import describe_breakage
 from rollbook_common.rollouts.change import Precedent, StagedChange, find_precedent
 from rollbook_common.rollouts.judge import RolloutError
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_common.rollouts.settings import RolloutOptions
-
+from rollbook_common.rollouts.settings import RolloutOptions
 
 RETRY_INTERVAL: Final = 0.5
 STOP_TIME: Final = 30.0

@@ -1,17 +1,15 @@
 """The ``rollbook config search`` command."""
 
-from __future__ import annotations
-
 import re
 import textwrap
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping
 from urllib.parse import quote
 
 import click
 import msgspec
 
 from rollbook_cli.configs.content import read_string_argument
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import (
     describe_namespace,
     fetch_titles,
@@ -25,11 +23,6 @@ from rollbook_common.api.config_search import ConfigMatch, ConfigMatches
 from rollbook_common.program.tables import make_visible
 from rollbook_common.program.terminal_output import style
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 MAX_TEXT_LENGTH = 500
 

@@ -1,23 +1,16 @@
 """The ``rollbook config watch`` command, which long-polls a configuration for changes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
 
 import click
 
 from rollbook.model.configs import compute_md5
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import data_id_argument
-from rollbook_cli.connection.api_client import LONG_POLL_SECONDS, RefusedError
+from rollbook_cli.connection.api_client import LONG_POLL_SECONDS, ApiClient, RefusedError
 from rollbook_cli.connection.long_poll import repeat_request
 from rollbook_cli.processes.watch_hook import check_command, command_argument, run_change_command
 from rollbook_cli.subcommand_base import api_command
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("watch")

@@ -5,31 +5,23 @@ failures as click exceptions, which click prints without a traceback. Commands t
 distinction between :class:`UnreachableError`, which may be temporary, and :class:`RefusedError`.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import copy
 import json
+import ssl
 from http import HTTPStatus
-from typing import TYPE_CHECKING
 from urllib.parse import urlencode, urlsplit
 
 import click
 import msgspec
+lazy import aiohttp  # loads more slowly than the rest of the CLI, and would delay --help and completion
 
+from rollbook.errors import ProblemDetails
 from rollbook.model.identifiers import format_url_host
 from rollbook.net.http_client import HttpClient, HttpRequest, HttpResponse
 from rollbook.net.registry_address import DEFAULT_HTTP_PORT, make_authorization_header
 from rollbook_cli.connection.connection_errors import CHECK_PORT, LOG_IN, explain_connection_error
-
-if TYPE_CHECKING:
-    import ssl
-
-    import aiohttp
-
-    from rollbook.errors import ProblemDetails
-
 
 LONG_POLL_SECONDS = 30
 
@@ -43,10 +35,6 @@ _UNAVAILABLE_STATUSES = (502, 503, 504)
 
 def open_http(tls: ssl.SSLContext | bool) -> aiohttp.ClientSession:  # noqa: FBT001  # matches aiohttp's `ssl`
     """Create the HTTP session for an :class:`ApiClient`. Use it with ``async with`` so that it is closed."""
-    # aiohttp takes longer to import than the rest of the CLI combined. Importing it here keeps it out of
-    # `--help` and the completion of commands and options.
-    import aiohttp  # noqa: PLC0415
-
     return aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls))
 
 
@@ -152,8 +140,6 @@ class ApiClient(HttpClient):
 
     async def log_in(self, username: str, password: str) -> str:
         """Exchange a password for a token. The native API accepts the tokens that the Nacos API issues."""
-        import aiohttp  # noqa: PLC0415  # aiohttp is slow to import
-
         fields = {"username": username, "password": password, "rollbookSession": "true"}
         form = urlencode(fields, errors="replace").encode()
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
@@ -225,8 +211,6 @@ class ApiClient(HttpClient):
         )
 
     async def _exchange(self, request: HttpRequest, *, allow_redirects: bool = True) -> HttpResponse:
-        import aiohttp  # noqa: PLC0415  # aiohttp is slow to import
-
         dry_run = {"dry_run": "true"} if self._is_dry_run and request.method != "GET" else {}
         async with self._http.request(
             request.method,

@@ -4,19 +4,12 @@ A command reads a record, sends the record's ETag with its write, and starts ove
 the record has changed.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import click
 
-from rollbook_cli.connection.api_client import RefusedError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook_cli.connection.api_client import ApiClient
-
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 
 _MAX_ATTEMPTS: Final = 50
 """An attempt fails only if another client has just changed the record, so there is no need to back off."""

@@ -1,7 +1,5 @@
 """Translates the connection errors of aiohttp and the SDK into a cause and a next step."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging
@@ -9,11 +7,13 @@ import os
 import socket
 import ssl
 import sys
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator
+from typing import Final
 from urllib.parse import urlsplit
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+lazy import aiohttp
+
+lazy from rollbook.net.websocket import WebSocketError
 
 LOG_IN: Final = "Provide credentials with --token-file, or run `rollbook login`"
 
@@ -32,10 +32,6 @@ _CERTIFICATE_ADVICE: Final = {
 
 def explain_connection_error(url: str, error: Exception) -> tuple[str, str]:  # noqa: PLR0911  # one per cause
     """Return the cause of a failed request and the next step, each without a final period."""
-    import aiohttp  # noqa: PLC0415  # aiohttp is slow to import
-
-    from rollbook.net.websocket import WebSocketError  # noqa: PLC0415  # keeps --help fast
-
     parts = urlsplit(url)
     cause = getattr(error, "certificate_error", None) or getattr(error, "os_error", error)
     if isinstance(cause, ssl.SSLCertVerificationError):

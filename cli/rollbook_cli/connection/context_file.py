@@ -4,13 +4,13 @@ The file never contains a password. It holds the expiring token that the registr
 password, or the path of a token file, which is read on each run because Kubernetes rotates such tokens.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import fcntl  # unavailable on Windows
 
 import click
 import msgspec
@@ -18,9 +18,6 @@ import msgspec
 from rollbook.net.registry_address import are_valid_credentials
 from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.files.text_encoding import read_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 PATH_VARIABLE: Final = "ROLLBOOKCONFIG"
 """The environment variable that overrides the file's path, like ``KUBECONFIG``.
@@ -86,8 +83,6 @@ def edit_contexts() -> Iterator[Contexts]:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with contextlib.ExitStack() as stack:
             if sys.platform != "win32":
-                import fcntl  # noqa: PLC0415  # unavailable on Windows
-
                 # Lock the directory, because a lock on the file would not survive its replacement.
                 directory = os.open(path.parent, os.O_RDONLY)
                 stack.callback(os.close, directory)

@@ -3,22 +3,15 @@
 The loops retry while the server is unreachable, so that these commands survive a registry restart.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Final
 
 import click
 
 from rollbook.model import ServiceList
 from rollbook.net.http_client import service_url_path
-from rollbook_cli.connection.api_client import LONG_POLL_SECONDS, UnreachableError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from rollbook_cli.connection.api_client import ApiClient
-
+from rollbook_cli.connection.api_client import LONG_POLL_SECONDS, ApiClient, UnreachableError
 
 RETRY_INTERVAL: Final = 0.5
 

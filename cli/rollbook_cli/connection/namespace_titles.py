@@ -6,25 +6,20 @@ would redirect the writes of any script that uses the same word as an ID. If the
 namespace has that ID yet, the command fails and suggests the right ID.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import difflib
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 import click
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, NAMESPACE_REGEX
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.api.responses import Namespaces
 from rollbook_common.program.tables import make_visible
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 TITLE_PREFIX: Final = "title:"
 ID_PREFIX: Final = "id:"

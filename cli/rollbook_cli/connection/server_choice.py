@@ -4,18 +4,17 @@ Without ``--at`` or a context, the CLI asks the local sidecar for the address of
 registry to the sidecar itself, because a sidecar supports only a few commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import click
 import msgspec
 from click.core import ParameterSource
+lazy import aiohttp
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, format_url_host
@@ -24,9 +23,6 @@ from rollbook_cli.connection.api_client import REPLICA_TIMEOUT, ApiClient, Unrea
 from rollbook_cli.connection.context_file import read_contexts
 from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
-
-if TYPE_CHECKING:
-    import aiohttp
 
 LOCAL_SIDECAR: Final = "127.0.0.1:8849"
 LOCAL_REGISTRY: Final = "127.0.0.1:8848"

@@ -4,23 +4,17 @@ On Kubernetes, pods rarely use ``public``, which is the CLI's default. A registr
 pods, so these checks always pass there.
 """
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable
+from typing import Final
 from urllib.parse import quote
 
 import click
 
 from rollbook.model import ServiceList
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_common.api.responses import Namespaces, PodAccess
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 MAX_SUGGESTIONS: Final = 5
 MAX_SEARCHED_SERVICES: Final = 5

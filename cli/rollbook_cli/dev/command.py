@@ -1,11 +1,10 @@
 """Defines the ``rollbook dev`` command and validates its options before anything is started."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,9 +17,6 @@ from rollbook_cli.processes.watch_hook import check_command
 from rollbook_cli.subcommand_base import LocalCommand
 from rollbook_common.program.extras import find_missing_modules, format_install_hint
 from rollbook_common.settings.declarations import VARIABLE_PREFIX, option_type
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def _port_option(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:

@@ -1,21 +1,16 @@
 """Publishes the files in the directory of ``rollbook dev --configs`` whenever they change."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import click
 
 from rollbook.errors import Problem
 from rollbook_cli.configs.content import check_text, convert_text, publish_text, warn_of_syntax_error
 from rollbook_cli.configs.directories import list_config_files
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from rollbook_cli.connection.api_client import ApiClient
+from rollbook_cli.connection.api_client import ApiClient
 
 CONFIG_CHECK_INTERVAL: Final = 0.5
 

@@ -1,8 +1,7 @@
 """Chooses free ports for the registry, the sidecar and the application instances of ``rollbook dev``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 import click
 
@@ -11,9 +10,6 @@ from rollbook.net.registry_address import DEFAULT_HTTP_PORT
 from rollbook_cli.processes.children import (
     is_port_free,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 USUAL_APPLICATION_PORT: Final = 8080
 REGISTRY_PORT_STEP: Final = 10

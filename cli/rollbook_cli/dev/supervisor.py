@@ -6,12 +6,12 @@ group, so the session ends if the registry or a sidecar exits unexpectedly. The 
 which lets the sidecars deregister their instances.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 import click
@@ -33,10 +33,6 @@ from rollbook_cli.processes.children import (
     StopSignals,
     start_application,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 LOOPBACK: Final = "127.0.0.1"
 

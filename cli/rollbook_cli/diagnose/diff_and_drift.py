@@ -5,18 +5,18 @@ directly from Kubernetes, so it also finds pods that the operator has missed. Th
 atomically, so ``diff`` compares them twice and reports only the differences that appear both times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
 import shutil
 import sys
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import msgspec
+lazy import aiohttp
 
 from rollbook.model import ServiceList
 from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_NAMESPACE, format_instance_key
@@ -42,11 +42,7 @@ from rollbook_common.program.extras import format_install_hint
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
+lazy from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 
 MAX_EXPLAINED_DIFFERENCES = 50
 """Maximum number of differences to look up a reason for, because each lookup costs one request."""
@@ -165,7 +161,7 @@ async def compare_with_kubernetes(
 @contextlib.asynccontextmanager
 async def open_kubernetes_client(kubeconfig: str) -> AsyncIterator[KubeApi]:
     try:
-        from rollbook_common.kubernetes.kubernetes_api import KubeApi  # noqa: PLC0415  # requires the operator extra
+        _ = KubeApi  # Resolve the lazy import, which requires the operator extra.
     except ImportError as error:
         raise click.ClickException(
             f"connecting to Kubernetes requires {error.name}.\n{format_install_hint('operator')}"
@@ -235,10 +231,6 @@ async def _compare_pods_with_registry(api: ApiClient, kube: KubeApi) -> tuple[in
 
 
 async def _list_pods(kube: KubeApi) -> list[PodSummary]:
-    import aiohttp  # noqa: PLC0415  # see open_http
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
-
     try:
         return [summarize_pod(pod) async for page in kube.list_pages("/api/v1/pods") for pod in page["items"]]
     except (KubeError, aiohttp.ClientError, OSError) as error:

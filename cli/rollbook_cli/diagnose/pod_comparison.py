@@ -4,9 +4,8 @@ Instances are matched to pods through their ``owner`` field, which holds the pod
 owner do not belong to a pod and are ignored.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, Literal
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -18,9 +17,6 @@ from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE
 from rollbook_common.kubernetes.pod_namespace import choose_pod_namespace
 from rollbook_common.kubernetes.pods import has_finished, is_terminating
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
 
 DifferenceKind = Literal["missing", "left over", "address", "place", "readiness"]
 

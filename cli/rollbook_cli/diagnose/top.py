@@ -4,16 +4,13 @@ The service list can be large, so each refresh reads the totals from ``/metrics`
 only if they have changed. ``top_view`` holds the state and renders the screen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
-from typing import TYPE_CHECKING
 
 import click
 
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import fetch_titles
 from rollbook_cli.diagnose.top_view import TopState, describe_replicas, parse_totals
 from rollbook_cli.output.formats import no_headers_option
@@ -24,9 +21,6 @@ from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.program.tables import shows_headers, use_colors
 from rollbook_common.settings.declarations import option_type
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("top")

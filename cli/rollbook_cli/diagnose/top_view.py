@@ -4,27 +4,22 @@ This module performs no I/O. The caller supplies the registry's data, the key pr
 and receives the lines to draw.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 import click
 
+from rollbook.model import ServiceCount
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.connection.namespace_titles import add_title_column
 from rollbook_cli.services.tables_and_states import format_service_state
+from rollbook_common.api.cluster_view import ClusterView
+from rollbook_common.api.outages import Outage
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.terminal_output import style
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from rollbook.model import ServiceCount
-    from rollbook_common.api.cluster_view import ClusterView
-    from rollbook_common.api.outages import Outage
 
 RATE_SECONDS: Final = 60.0
 """Length of the sliding window in which changes are counted."""

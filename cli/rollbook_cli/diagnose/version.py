@@ -1,21 +1,16 @@
 """Implements ``rollbook version``."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 import msgspec
 
 from rollbook import __version__
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.server_choice import load_client_settings
 from rollbook_cli.output.formats import JSON, TABLE, YAML, print_result
 from rollbook_cli.subcommand_base import LocalCommand, run_with_api_client
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 TIMEOUT: Final = 10
 

@@ -1,8 +1,7 @@
 """The ``rollbook apply`` command, and the preview that ``rollbook diff -f`` prints."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import click
 
@@ -10,6 +9,7 @@ from rollbook.model.configs import ConfigKey
 from rollbook_cli.configs.content import fetch_formal_text, warn_of_syntax_error
 from rollbook_cli.configs.diff import format_text_diff
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.namespace_titles import reject_titles
 from rollbook_cli.connection.write_target import check_record_targets
 from rollbook_cli.manifests.changes import Change, plan_changes, validate_changes, write_changes
@@ -34,12 +34,6 @@ from rollbook_cli.subcommand_base import api_command
 from rollbook_common.configs.formats import select_format
 from rollbook_common.program.progress import track_progress
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook_cli.connection.api_client import ApiClient
-
 
 files_option = click.option(
     "--file",

@@ -5,15 +5,14 @@ The registry has no transactions that span several kinds of records. To make par
 only the records that differ, so an interrupted run can be completed by running the command again.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 import click
 import msgspec
 
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.manifests.field_changes import describe_field_changes
 from rollbook_cli.manifests.registry_requests import (
     StoredRecord,
@@ -32,11 +31,6 @@ from rollbook_cli.manifests.schema import (
     record_id,
 )
 from rollbook_common.program.progress import track_progress
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 _PLANNED_FIELDS: Final = ("service", "namespace", "group", "ip", "port", "cluster", "metadata")
 """The instance fields that the quota check needs."""

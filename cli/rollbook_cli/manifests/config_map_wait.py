@@ -4,25 +4,23 @@ The command needs the manifest, because right after ``kubectl apply`` the regist
 the operator has not seen yet from no change at all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 import msgspec
 
-from rollbook.model.config_responses import ROLLOUT_FAILED, ConfigHistory
+from rollbook.model.config_responses import ROLLOUT_FAILED, ConfigHistory, ConfigInfo
 from rollbook.model.configs import ConfigKey, compute_md5, guess_config_type
 from rollbook.model.identifiers import DEFAULT_GROUP
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import check_text
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
-from rollbook_cli.connection.api_client import RefusedError, UnreachableError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError, UnreachableError
 from rollbook_cli.manifests.file_loading import read_documents
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.rollout_updates import RolloutPage
@@ -38,10 +36,6 @@ from rollbook_common.rollouts.settings import (
     compute_revision,
 )
 from rollbook_common.settings.declarations import option_type
-
-if TYPE_CHECKING:
-    from rollbook.model.config_responses import ConfigInfo
-    from rollbook_cli.connection.api_client import ApiClient
 
 POLL_INTERVAL: Final = 1.0
 

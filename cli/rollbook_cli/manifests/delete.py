@@ -1,20 +1,14 @@
 """The ``rollbook delete`` command, which validates and writes its changes in the same way as ``apply``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import click
 
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.write_target import check_record_targets
 from rollbook_cli.manifests.apply import files_option
 from rollbook_cli.manifests.changes import plan_changes, validate_changes, write_changes
 from rollbook_cli.manifests.file_loading import read_manifests
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("delete")

@@ -4,8 +4,6 @@ Both parsers record the line number of every field, so that validation errors ca
 They also reject duplicate keys, which the underlying libraries would silently overwrite.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

@@ -5,9 +5,7 @@ its help text lists. Nothing is printed until everything has been fetched, so a 
 truncated file that looks complete.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import click
 
@@ -15,7 +13,7 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import check_namespace
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook.patterns import WILDCARD
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.manifests.prune_inventory import is_inventory
 from rollbook_cli.manifests.registry_requests import (
     can_read_all_configs,
@@ -39,11 +37,6 @@ from rollbook_cli.output.formats import JSON, YAML, print_json
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.progress import track_progress
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("export")

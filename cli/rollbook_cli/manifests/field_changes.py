@@ -3,18 +3,12 @@
 The output often ends up in CI logs, so it omits the values of the fields that can contain secrets.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
-from rollbook_cli.manifests.schema import make_spec
+from rollbook_cli.manifests.schema import Record, make_spec
 from rollbook_common.program.tables import make_visible
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_cli.manifests.schema import Record
 
 _HIDDEN_FIELDS: Final = frozenset({"text", "schema", "encryptedDataKey", "metadata"})
 

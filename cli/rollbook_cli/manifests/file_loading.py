@@ -4,13 +4,12 @@ With ``--prune``, a manifest that is overlooked gets its record deleted. Anythin
 therefore an error, and is never skipped.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 import click
 import msgspec
@@ -25,9 +24,7 @@ from rollbook_cli.services.unknown_strategy_warning import describe_unknown_stra
 from rollbook_common.files.text_encoding import convert_to_utf8, decode_text
 from rollbook_common.program.progress import track_progress
 from rollbook_common.program.terminal_output import make_visible
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+lazy from rollbook_cli.manifests.yaml_documents import parse_yaml
 
 STANDARD_INPUT: Final = "-"
 SUFFIXES: Final = (".yaml", ".yml", ".json")
@@ -190,8 +187,6 @@ def _parse_documents(text: str, *, is_json: bool) -> list[Document]:
     except json.JSONDecodeError as error:
         if is_json:
             raise DocumentError(error.lineno, f"invalid JSON at column {error.colno}: {error.msg}") from None
-    from rollbook_cli.manifests.yaml_documents import parse_yaml  # noqa: PLC0415  # PyYAML is slow to import
-
     return parse_yaml(text)
 
 

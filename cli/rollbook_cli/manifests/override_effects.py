@@ -5,16 +5,16 @@ instance registers. If the instance exists but does not receive all of the overr
 reports an error. This happens if another override takes precedence.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import click
 
+from rollbook.model import Instance
 from rollbook.model.identifiers import parse_instance_key
 from rollbook.net.http_client import instance_url_path
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.manifests.schema import InstanceOverride, Record, record_id
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.fetching import fetch_instances_by_service, fetch_overrides, get_service_key
@@ -23,12 +23,6 @@ from rollbook_cli.services.overrides import KEY_ADVICE
 from rollbook_cli.services.traffic_warnings import format_delete_command
 from rollbook_common.api.responses import OverrideListed, OverrideShown
 from rollbook_common.program.tables import make_visible
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import Instance
-    from rollbook_cli.connection.api_client import ApiClient
 
 _RETRY: Final = "run `rollbook diff -f` in a minute to check again"
 

@@ -4,19 +4,13 @@ The IDs of the applied records are stored in an inventory (see ``prune_inventory
 another set or the operator has taken it over.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import click
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import check_config_group, check_namespace
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.manifests.changes import Change, plan_changes, write_change, write_changes
 from rollbook_cli.manifests.prune_inventory import SET_NAME, PruneSet
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 def check_prune_options(name: str, *, namespace: str, group: str) -> None:

@@ -17,12 +17,11 @@ A store can also contain inventories named ``NAME.json``, which record no namesp
 They are never changed. Like any other inventory, they protect the records that they list from pruning.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Collection, Iterable
+from typing import Final, NamedTuple
 
 import click
 import msgspec
@@ -32,13 +31,8 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import fetch_formal_text, publish_text
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.manifests.registry_requests import can_read_all_configs
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 INVENTORY_GROUP: Final = "rollbook-apply"
 """The configuration group in which ``apply --prune`` stores its inventories."""

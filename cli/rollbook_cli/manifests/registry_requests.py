@@ -4,14 +4,14 @@ Fetched records are converted to the types in ``schema``, so they can be compare
 manifests. Data that a manifest cannot express is kept separately in :class:`StoredRecord`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
+from rollbook.model.config_responses import ConfigInfo
 from rollbook.model.configs import (
     ENCRYPTED_DATA_KEY_HEADER,
     compute_md5,
@@ -25,7 +25,7 @@ from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.admin.namespaces import fetch_namespaces, namespace_url_path
 from rollbook_cli.admin.roles import BUILT_IN_ROLES, Permissions, fetch_roles, role_url_path
 from rollbook_cli.configs.content import fetch_formal_text, write_config
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.manifests.schema import (
     BalancingSpec,
@@ -51,13 +51,6 @@ from rollbook_cli.services.fetching import fetch_overrides
 from rollbook_common.api.record_specs import parse_instance_spec
 from rollbook_common.api.responses import PersistentInstances
 from rollbook_common.program.progress import Progress
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
-
-    from rollbook.model.config_responses import ConfigInfo
-    from rollbook_cli.connection.api_client import ApiClient
-
 
 MAX_PARALLEL_REQUESTS: Final = 16
 

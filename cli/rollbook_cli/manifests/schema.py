@@ -5,8 +5,6 @@ with ``kubectl``. Durations, addresses and instance keys are normalized during p
 records compare equal. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

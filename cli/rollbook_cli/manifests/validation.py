@@ -3,8 +3,6 @@
 Every ``Problem`` names the field as it is spelled in the manifest, so that the caller can find its line.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from typing import Any, Final

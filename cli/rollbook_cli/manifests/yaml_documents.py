@@ -4,8 +4,6 @@ Manifests are often written by hand, so errors explain common mistakes such as t
 An export can also be hundreds of megabytes long, so the much faster libyaml is used where it is available.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from typing import Any, Final

@@ -3,31 +3,30 @@
 Effective permissions are compared, so Rollbook's roles can have other names and be organized differently.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re
 import shlex
-from typing import TYPE_CHECKING, Final, Literal, cast
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final, Literal, cast
 
 import msgspec
 
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.admin.roles import BUILT_IN_ROLES, PROPOSE, READ, WRITE, WRITE_ONLY, Permissions
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import GrantSpec, Role, ServiceGrantSpec, record_id
+from rollbook_cli.migration.report import Report
 from rollbook_common.api.responses import UserList
-from rollbook_common.nacos.permission_resources import ADMINISTRATOR_ROLE, CONFIG, NAMING, parse_resource
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_cli.migration.report import Report
-    from rollbook_common.nacos.permission_resources import Resource
-    from rollbook_common.nacos_client.accounts import Accounts, Permission
+from rollbook_common.nacos.permission_resources import (
+    ADMINISTRATOR_ROLE,
+    CONFIG,
+    NAMING,
+    Resource,
+    parse_resource,
+)
+from rollbook_common.nacos_client.accounts import Accounts, Permission
 
 _Need = tuple[Literal["read", "write", "write-only"], "Resource"]
 

@@ -1,21 +1,14 @@
 """Finds the clients that still use Nacos, by asking every node of its cluster."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook_cli.manifests.registry_requests import map_in_parallel
-from rollbook_cli.migration.report import UNCHECKED
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_cli.migration.report import Report
-    from rollbook_common.nacos_client.node_state import Connection, NacosNode
-
+from rollbook_cli.migration.report import UNCHECKED, Report
+from rollbook_common.nacos_client.node_state import Connection, NacosNode
 
 _UNKNOWN: Final = "unknown"
 """Placeholder for a client that does not report its address."""

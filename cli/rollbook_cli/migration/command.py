@@ -1,16 +1,15 @@
 """The options and the output of ``rollbook migration status``."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
 from rollbook.errors import Problem
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.manifests.export import print_manifests
 from rollbook_cli.manifests.schema import KINDS
-from rollbook_cli.migration.report import UNCHECKED
+from rollbook_cli.migration.report import UNCHECKED, Finding, Report
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import (
     JSON,
@@ -23,10 +22,8 @@ from rollbook_cli.output.formats import (
 )
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.program.tables import format_table, make_visible
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_cli.migration.report import Finding, Report
+lazy from rollbook_cli.migration.comparison import NacosSettings, compare_with_nacos
+lazy from rollbook_common.nacos_client import remote_settings
 
 _SHOWN_ADDRESSES: Final = 5
 _NOT_IN_MANIFESTS: Final = {UNCHECKED, "unsupported", "different"}
@@ -136,10 +133,6 @@ async def show_migration_status(
     Exits with 0 if Nacos can be switched off, 1 if it is still needed, and 2 if something could not be
     checked. The exit status is the same with --manifests.
     """
-    # These modules import aiohttp, which would slow down the start of every other command.
-    from rollbook_cli.migration.comparison import NacosSettings, compare_with_nacos  # noqa: PLC0415
-    from rollbook_common.nacos_client import remote_settings  # noqa: PLC0415
-
     try:
         addresses = [remote_settings.parse_remote_address(text, remote_grpc_port) for text in remote]
         settings = NacosSettings(addresses, remote_credentials_file, remote_ca_file)

@@ -1,25 +1,28 @@
 """Compares everything in Nacos with Rollbook. Anything that only Rollbook has is irrelevant."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools
 import shlex
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
 
 import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model import Instance, ServiceList
+from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import (
     DEFAULT_NAMESPACE,
     NO_PORT,
     InstanceKey,
+    ServiceKey,
     format_instance_key,
     format_url_host,
 )
 from rollbook.net.http_client import service_url_path
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import (
     CheckSpec,
@@ -27,6 +30,7 @@ from rollbook_cli.manifests.schema import (
     ExternalInstance,
     InstanceOverride,
     Namespace,
+    Record,
     ServicePolicy,
     make_spec,
     record_id,
@@ -41,24 +45,15 @@ from rollbook_common.nacos_client.accounts import read_accounts
 from rollbook_common.nacos_client.copy_marks import MARK_KEYS, find_bridge_origin, is_native
 from rollbook_common.nacos_client.instance_catalog import (
     NacosCluster,
+    NacosInstance,
+    NacosService,
     find_service_namespaces,
     list_all_instances,
     read_service,
 )
-from rollbook_common.nacos_client.listings import RemoteServer
+from rollbook_common.nacos_client.listings import RemoteNamespace, RemoteServer
 from rollbook_common.nacos_client.node_state import NacosNode
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-    from pathlib import Path
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_cli.manifests.schema import Record
-    from rollbook_common.nacos_client.instance_catalog import NacosInstance, NacosService
-    from rollbook_common.nacos_client.listings import RemoteNamespace
-    from rollbook_common.nacos_client.remote_settings import RemoteAddress
+from rollbook_common.nacos_client.remote_settings import RemoteAddress
 
 _FIRST_VERSION_WITH_GRAY_HISTORY: Final = (2, 5)
 _REPEAT_AFTER_MOVE: Final = (

@@ -1,31 +1,28 @@
 """Compares the configurations of one namespace, with their attributes and gray releases."""
 
-from __future__ import annotations
-
 import functools
-from typing import TYPE_CHECKING, Final, cast
+from collections.abc import Collection
+from typing import Final, cast
 
 from rollbook.errors import Problem
-from rollbook.model.config_responses import ConfigHistory
+from rollbook.model.config_responses import ConfigHistory, ConfigInfo
 from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, ConfigKey, compute_md5
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import fetch_formal_text
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import GrayRelease
+from rollbook_cli.migration.clients import NacosClients
 from rollbook_cli.migration.newer_features import explain_feature, find_feature
-from rollbook_cli.migration.report import UNCHECKED
+from rollbook_cli.migration.report import UNCHECKED, Report
 from rollbook_common.nacos.messages import UNSET_CONFIG_TYPES
-from rollbook_common.nacos_client.gray_releases import find_release_tags, read_beta_release, read_tag_release
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook.model.config_responses import ConfigInfo
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_cli.migration.clients import NacosClients
-    from rollbook_cli.migration.report import Report
-    from rollbook_common.nacos_client.gray_releases import NacosRelease
-    from rollbook_common.nacos_client.listings import RemoteServer
+from rollbook_common.nacos_client.gray_releases import (
+    NacosRelease,
+    find_release_tags,
+    read_beta_release,
+    read_tag_release,
+)
+from rollbook_common.nacos_client.listings import RemoteServer
 
 _DUBBO_MAPPING_GROUP: Final = "mapping"
 _BRIDGE_TAG_PREFIX: Final = "rollbook:"

@@ -1,21 +1,15 @@
 """Finds the features of Nacos 3 that Rollbook does not serve, and notices a Nacos version that is too new."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection
+from typing import Any, Final
 
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook.patterns import matches_wildcards
-from rollbook_cli.migration.report import UNCHECKED
+from rollbook_cli.migration.report import UNCHECKED, Report
+from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 from rollbook_common.nacos_client.json_endpoints import Page, read, read_pages
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_cli.migration.report import Report
-    from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 
 NEWEST_KNOWN_VERSION: Final = (3, 2)
 MCP_SERVICE_GROUP: Final = "mcp-endpoints"

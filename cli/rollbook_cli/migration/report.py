@@ -1,21 +1,15 @@
 """The findings of a migration check."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 import click
 import msgspec
 
 from rollbook.errors import Problem
-from rollbook_cli.manifests.schema import record_id
+from rollbook_cli.manifests.schema import Record, record_id
 from rollbook_cli.manifests.validation import check_record
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from rollbook_cli.manifests.schema import Record
 
 UNCHECKED: Final = "unchecked"
 

@@ -3,8 +3,6 @@
 Click sets two codes on its own: 1 for a ``ClickException`` and 2 for a ``UsageError``.
 """
 
-from __future__ import annotations
-
 import signal
 from typing import Final
 

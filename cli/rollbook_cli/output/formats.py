@@ -3,10 +3,9 @@
 Tables are meant for people. The JSON, YAML and name formats are meant for scripts and are never shortened.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 import msgspec
@@ -14,10 +13,6 @@ import msgspec
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_common.program.tables import shows_headers, use_colors
 from rollbook_common.program.terminal_output import escape_json
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
 
 TABLE: Final = "table"
 WIDE: Final = "wide"

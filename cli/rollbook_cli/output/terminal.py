@@ -4,8 +4,6 @@ The screen is drawn with ANSI escape sequences. Key presses, resizes and termina
 through one queue, so the caller can handle them in a single loop and never in the middle of a redraw.
 """
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import contextlib
@@ -14,12 +12,12 @@ import re
 import shutil
 import signal
 import sys
-from typing import TYPE_CHECKING, Final, Self
+from collections.abc import Sequence
+from typing import Final, Self
+lazy import termios  # unavailable on Windows
+lazy import tty  # unavailable on Windows
 
 from rollbook_common.program.terminal_output import sanitize
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 RESIZED: Final = "resized"
 """Returned by :meth:`FullScreen.read_key` when the terminal has been resized."""
@@ -67,9 +65,6 @@ class FullScreen:
         self._stack = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
-        import termios  # noqa: PLC0415  # unavailable on Windows
-        import tty  # noqa: PLC0415  # unavailable on Windows
-
         descriptor, loop = sys.stdin.fileno(), asyncio.get_running_loop()
         self._stack.callback(termios.tcsetattr, descriptor, termios.TCSADRAIN, termios.tcgetattr(descriptor))
         # Raw mode delivers Ctrl-C as a key press instead of a signal, which could interrupt a redraw.

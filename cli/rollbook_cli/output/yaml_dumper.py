@@ -1,7 +1,5 @@
 """Configures PyYAML to write YAML that looks handwritten and has the same meaning in YAML 1.1 and 1.2."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Any, Final

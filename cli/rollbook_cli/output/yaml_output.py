@@ -1,14 +1,12 @@
 """Formats values as YAML."""
 
-from __future__ import annotations
-
 from typing import Any
+
+lazy from rollbook_cli.output.yaml_dumper import dump
 
 
 def format_yaml(value: Any) -> str:
     """Serialize nested dictionaries, lists and scalars as a YAML document."""
-    from rollbook_cli.output.yaml_dumper import dump  # noqa: PLC0415  # PyYAML is slow to import
-
     # Invisible characters occur only inside double quotes, where PyYAML leaves some of them unescaped.
     text = dump(value)
     invisible = {each for each in set(text) if not each.isprintable()} - {"\n", "\t"}

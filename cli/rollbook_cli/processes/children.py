@@ -5,8 +5,6 @@ stop the children in the right order, and signaling a group also reaches the chi
 is reported to a :class:`ProcessGuard`, which stops it if the command is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -15,17 +13,15 @@ import socket
 import sys
 import tempfile
 from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import Any, Final, Protocol, Self
 
 import msgspec
 
 from rollbook_cli.output import exit_codes
 from rollbook_cli.processes import watchdog
 from rollbook_common.settings.declarations import VARIABLE_PREFIX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
 
 STOP_TIMEOUT: Final = 10.0
 """Seconds to wait for a process to exit before killing it."""

@@ -1,15 +1,10 @@
 """Runs the command that ``rollbook watch`` and ``rollbook config watch`` invoke after each change."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import click
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 command_argument = click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND]")
 

@@ -5,8 +5,6 @@ The command runs this file as a separate program and holds the write end of its 
 however the command exits, so end of file triggers the cleanup even after SIGKILL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

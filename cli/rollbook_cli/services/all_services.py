@@ -3,23 +3,17 @@
 Each instance is changed by its own request, so the usual permissions, limits and audit events apply to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
 import click
 
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.services.fetching import fetch_memberships
+from rollbook_common.api.memberships import Memberships
 from rollbook_common.program.tables import make_visible
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_common.api.memberships import Memberships
 
 SYNC_TIMEOUT: Final = 45  # seconds; the initial sync takes 30 by default
 

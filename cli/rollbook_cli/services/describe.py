@@ -1,12 +1,10 @@
 """Implements ``rollbook describe``, which summarizes a service, and ``rollbook dismiss``."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import textwrap
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote
 
 import click
@@ -19,7 +17,7 @@ from rollbook.model.records import ServiceSettings
 from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.configs.changed_lines import reveal_option
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import describe_namespace
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import WIDE, format_time, output_option, print_result
@@ -51,9 +49,6 @@ from rollbook_common.api.split_callers import SplitCallers
 from rollbook_common.api.timeline import Suspects
 from rollbook_common.program.tables import format_table, make_visible
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 MAX_DETAILS: Final = 10
 """The number of events to show, and the number of instances whose state is explained."""

@@ -1,9 +1,7 @@
 """Implements ``rollbook explain`` and ``rollbook events``, which show how instances reached their state."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,7 +9,7 @@ from rollbook.model import ServiceList
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli.completion import INSTANCE_NAME, SERVICE_NAME
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import (
     add_title_column,
     fetch_titles,
@@ -28,11 +26,6 @@ from rollbook_common.api.private_instances import MISSING_NETWORK_ADVICE
 from rollbook_common.api.responses import ExplainedInstance, RecentEvents, ServiceEvent, ServiceEvents
 from rollbook_common.program.tables import format_table, make_visible
 from rollbook_common.settings.declarations import option_type
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("explain")

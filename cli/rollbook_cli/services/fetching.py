@@ -1,11 +1,10 @@
 """Fetches services, instances, overrides and outages for the commands that list them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
 import click
 
@@ -20,10 +19,6 @@ from rollbook_common.api.memberships import Memberships
 from rollbook_common.api.outages import Outage, OutageReport
 from rollbook_common.api.private_instances import PrivateInstanceReport
 from rollbook_common.api.responses import OverrideListed, Overrides
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
 
 MAX_PARALLEL_REQUESTS: Final = 16
 

@@ -5,11 +5,10 @@ without a service name, are resolved on the client: the command lists the servic
 instances of each service that can match.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 import msgspec
@@ -17,6 +16,7 @@ import msgspec
 from rollbook.model import ServiceCount, ServiceList
 from rollbook.net.http_client import service_url_path
 from rollbook.patterns import WILDCARD, matches_wildcards
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.long_poll import repeat_request
 from rollbook_cli.connection.namespace_titles import (
     TITLE_COLUMN,
@@ -35,6 +35,7 @@ from rollbook_cli.output.formats import (
 )
 from rollbook_cli.services import resource_type_argument
 from rollbook_cli.services.fetching import (
+    Outages,
     fetch_lists,
     fetch_selected_outages,
     fetch_selected_services,
@@ -45,12 +46,6 @@ from rollbook_cli.services.tables_and_states import format_instances, format_ser
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.api.private_instances import PRIVATE_INSTANCES_NOTE
 from rollbook_common.program.tables import format_table, make_visible, measure_text, shows_headers, use_colors
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_cli.services.fetching import Outages
 
 WATCH_INTERVAL: Final = 2.0
 """Seconds between refreshes for ``--watch``. A single named service is long-polled for this long instead."""

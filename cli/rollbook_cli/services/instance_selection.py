@@ -4,10 +4,8 @@ The registry identifies an instance by its key, but users rarely have the key at
 therefore also be a pod name, a pod UID, an address or an instance ID, and it can match several instances.
 """
 
-from __future__ import annotations
-
 import difflib
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import click
 
@@ -16,16 +14,11 @@ from rollbook.model import Instance, ServiceList
 from rollbook.model.identifiers import InstanceKey, format_instance_key, parse_instance_key
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import INSTANCE_NAME
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.services.fetching import fetch_private_instances
 from rollbook_cli.services.missing_service_hints import add_hints
 from rollbook_common.api.nacos_clients import InstancePods
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_common.api.responses import OverrideListed
+from rollbook_common.api.responses import OverrideListed
 
 
 def require_instance_argument(which: str) -> str:

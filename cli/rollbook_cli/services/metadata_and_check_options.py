@@ -4,10 +4,9 @@ The options describe changes rather than complete values, so the helpers in this
 current record.
 """
 
-from __future__ import annotations
-
 import functools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
 import click
 import msgspec
@@ -15,10 +14,6 @@ import msgspec
 from rollbook.model.identifiers import MAX_PORT
 from rollbook.model.records import CHECK_TYPES, Check
 from rollbook_common.settings.declarations import option_type
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
 
 ACCEPTED_PAIR: Final = "KEY=VALUE to set a key, or KEY- to remove one"
 

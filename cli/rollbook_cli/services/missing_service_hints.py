@@ -1,17 +1,15 @@
 """Explains why a service has no instances: it is down, in another namespace or group, or misspelled."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import difflib
 import shlex
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
 from rollbook_cli.admin.namespaces import fetch_namespaces
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import format_namespace
 from rollbook_cli.services.fetching import (
     fetch_outages,
@@ -22,9 +20,6 @@ from rollbook_cli.services.fetching import (
 )
 from rollbook_cli.services.tables_and_states import describe_outage
 from rollbook_common.api.private_instances import PRIVATE_INSTANCES_NOTE
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 TIMEOUT: Final = 5.0
 """Seconds to spend on hints, which must not hold up the command's result."""

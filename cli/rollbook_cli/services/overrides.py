@@ -6,10 +6,8 @@ registry accepts an override for any key, so these commands guard against typos 
 override an instance that is not registered.
 """
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -17,7 +15,7 @@ from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path
 from rollbook_cli.completion import INSTANCE_NAME, SERVICE_NAME
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_if_changed
 from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles
 from rollbook_cli.output.formats import output_option, print_result, select_fields
@@ -43,9 +41,6 @@ from rollbook_cli.services.traffic_warnings import (
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import ExplainedInstance, OverrideShown
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
 
 _UNREGISTERED_HINT: Final = (
     "If the instance is not registered, use the key that `rollbook override get` shows."

@@ -4,10 +4,8 @@ Given addresses, ``register`` creates persistent instances through the HTTP API 
 keeps running as the publisher of an ephemeral instance; see :mod:`.register_and_run_app`.
 """
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
@@ -17,7 +15,7 @@ from rollbook.model.identifiers import DEFAULT_CLUSTER, MAX_PORT, parse_instance
 from rollbook.model.records import Check, validate_health_check
 from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.processes.watch_hook import check_command
 from rollbook_cli.services.instance_selection import (
     describe_missing_instance,
@@ -33,9 +31,7 @@ from rollbook_cli.services.metadata_and_check_options import (
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.responses import RegistrationResult
 from rollbook_common.settings.declarations import option_type
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
+lazy from rollbook_cli.services.register_and_run_app import run_instance
 
 
 class Address(NamedTuple):
@@ -158,8 +154,6 @@ async def _run_command(api: ApiClient, entry: Entry, check: Check, command: tupl
     except Problem as problem:
         raise click.UsageError(problem.detail) from None
     check_command(command)
-    from rollbook_cli.services.register_and_run_app import run_instance  # noqa: PLC0415  # slow to import
-
     return await run_instance(api, entry, check, command)
 
 

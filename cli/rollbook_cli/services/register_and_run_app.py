@@ -6,15 +6,15 @@ subscribers to acknowledge the removal before it signals the application, so tha
 requests first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
+import signal
 import socket
 import ssl
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import msgspec
@@ -22,8 +22,11 @@ import msgspec
 from rollbook.client import Client
 from rollbook.errors import Problem
 from rollbook.events import Event, Rejected
+from rollbook.model import Entry
 from rollbook.model.identifiers import format_url_host
+from rollbook.model.records import Check
 from rollbook.timeouts import REFUSAL_RETRY_INTERVAL
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.connection_errors import LOG_IN, explain_session_errors
 from rollbook_cli.connection.server_choice import find_session_address, make_session_address
 from rollbook_cli.output import exit_codes
@@ -31,14 +34,6 @@ from rollbook_cli.processes.children import ChildProcess, ProcessGuard, StopSign
 from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.application_health import HealthState, check_http_health, check_tcp_health
 from rollbook_common.net.local_address import find_address_facing_registry
-
-if TYPE_CHECKING:
-    import signal
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from rollbook.model import Entry
-    from rollbook.model.records import Check
-    from rollbook_cli.connection.api_client import ApiClient
 
 REGISTRATION_TIMEOUT: Final = 5.0
 """Seconds to wait for the registry before starting the command anyway. Registration keeps being retried."""

@@ -4,24 +4,18 @@ Any noun is also a valid service name, so a word counts as a noun only if the re
 by that name. The form ``service/NAME`` is never ambiguous, because names cannot contain a slash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 import click
 
 from rollbook_cli.admin.roles import fetch_roles
 from rollbook_cli.completion import CONFIG_NAME, NAMESPACE_NAME, SERVICE_NAME, RegistryName
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.services.fetching import fetch_selected_outages, fetch_selected_services, is_known_service
 from rollbook_common.api.responses import UserList
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 SERVICES: Final = "services"
 INSTANCES: Final = "instances"

@@ -4,9 +4,8 @@ The API replaces a service's settings as a whole, so ``settings set`` reads the 
 options, and writes the result back, provided that nobody else has changed the settings in the meantime.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import click
 import msgspec
@@ -16,6 +15,7 @@ from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.records import AllSettings, ServiceSettings, SettingsListed
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_if_changed
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import output_option, print_result
@@ -33,11 +33,6 @@ from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, is
 from rollbook_common.api.split_callers import BALANCING_SCOPE
 from rollbook_common.program.tables import format_table
 from rollbook_common.settings.declarations import option_type
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("get")

@@ -1,9 +1,8 @@
 """Implements ``rollbook split``, which divides a service's traffic by percentage."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import click
 import msgspec
@@ -13,10 +12,10 @@ from rollbook.errors import Problem
 from rollbook.model import ServiceList
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
 from rollbook.model.records import RESOURCE_METADATA_KEY, ServiceSettings, replace_split
-from rollbook.model.traffic_split import Subset, check_split, divide_traffic, find_fallback
+from rollbook.model.traffic_split import Subset, SubsetShare, check_split, divide_traffic, find_fallback
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.connection.write_target import check_write_target
 from rollbook_cli.output.formats import output_option, print_result
@@ -26,12 +25,6 @@ from rollbook_cli.services.traffic_warnings import warn_of_split_callers, warn_o
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.nacos.split_weights import is_dubbo_provider
 from rollbook_common.program.tables import format_table, make_visible
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.traffic_split import SubsetShare
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("split")

@@ -1,17 +1,11 @@
 """Formats tables of instances, and chooses the words for the state of an instance or a service."""
 
-from __future__ import annotations
+from collections.abc import Sequence
 
-from typing import TYPE_CHECKING
-
+from rollbook.model import Instance, ServiceList
 from rollbook_cli.output.formats import TABLE, WIDE, format_time
+from rollbook_common.api.outages import Outage
 from rollbook_common.program.tables import format_table
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model import Instance, ServiceList
-    from rollbook_common.api.outages import Outage
 
 
 def format_instances(service_list: ServiceList, output: str = TABLE, *, is_filtered: bool = False) -> str:

@@ -1,10 +1,8 @@
 """Implements ``rollbook timeline``, and formats suspects and latest changes for ``rollbook describe``."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import msgspec
@@ -13,20 +11,26 @@ from rollbook.model.configs import FORMAL
 from rollbook.net.http_client import config_url_path, make_scope_query
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.configs.changed_lines import format_changed_lines
-from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles, warn_of_unknown_namespace
 from rollbook_cli.output.formats import WIDE, format_time, output_option, print_result
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.event_wording import get_event_text
-from rollbook_common.api.timeline import CONFIG, KINDS, SUSPECT_SECONDS, Timeline
+from rollbook_common.api.timeline import (
+    CONFIG,
+    KINDS,
+    SUSPECT_SECONDS,
+    Horizon,
+    Suspect,
+    Suspects,
+    Timeline,
+    TimelineEntry,
+    TimelineRow,
+)
 from rollbook_common.configs.formats import select_format
 from rollbook_common.program.tables import format_table, make_visible
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
-
-if TYPE_CHECKING:
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_common.api.timeline import Horizon, Suspect, Suspects, TimelineEntry, TimelineRow
 
 MAX_DIFFS: Final = 5
 MAX_DIFF_LINES: Final = 10

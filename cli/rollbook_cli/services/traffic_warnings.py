@@ -4,13 +4,12 @@ A check never fails its command. If it cannot obtain its data, it prints a warni
 suggest that the check has passed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
 import shlex
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Collection, Sequence
+from typing import Final
 
 import click
 import msgspec
@@ -19,8 +18,9 @@ from rollbook.balance import eligible
 from rollbook.model import ServiceList
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, parse_instance_key
-from rollbook.model.traffic_split import REMAINDER, divide_traffic
+from rollbook.model.traffic_split import REMAINDER, Subset, SubsetShare, divide_traffic
 from rollbook.net.http_client import service_url_path
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.fetching import (
     fetch_memberships,
@@ -31,25 +31,19 @@ from rollbook_cli.services.fetching import (
 from rollbook_cli.services.instance_selection import find_current_keys
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_common.api.cluster_view import ClusterView
+from rollbook_common.api.responses import OverrideListed
 from rollbook_common.api.split_callers import (
     IGNORES_WEIGHTS,
     MAY_IGNORE_WEIGHTS,
     NO_SUPPORT,
     UNKNOWN_SUPPORT,
     ZERO_ONLY,
+    DubboSplitReport,
     SplitCallers,
     estimate_shares,
 )
 from rollbook_common.program.tables import make_visible
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection, Sequence
-
-    from rollbook.model.traffic_split import Subset, SubsetShare
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_common.api.responses import OverrideListed
-    from rollbook_common.api.split_callers import DubboSplitReport
 
 CHECK_TIMEOUT: Final = 5
 """Time limit for each check in seconds, so that a check cannot hold up an urgent change for long."""

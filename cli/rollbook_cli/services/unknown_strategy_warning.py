@@ -3,8 +3,7 @@
 An unknown name cannot be an error, because callers may have a plugin that is not installed on this machine.
 """
 
-from __future__ import annotations
-
+from rollbook.balance import STRATEGIES, check_strategy
 from rollbook.errors import Problem
 from rollbook_common.settings.declarations import find_closest_name
 
@@ -13,8 +12,6 @@ def describe_unknown_strategy(name: str | None) -> str:
     """Return a warning if no built-in or installed strategy has this name, or else an empty string."""
     if name is None:
         return ""
-    from rollbook.balance import STRATEGIES, check_strategy  # noqa: PLC0415  # most commands do not need it
-
     try:
         check_strategy(name)
     except Problem:

@@ -4,23 +4,19 @@ The command long-polls all services concurrently. It keeps the latest status of 
 explain a timeout. A sidecar's stale cache never satisfies the condition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import click
 
+from rollbook.model import ServiceList
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.connection.api_client import ApiClient, UnreachableError
 from rollbook_cli.connection.long_poll import poll_instances
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.settings.declarations import option_type
-
-if TYPE_CHECKING:
-    from rollbook.model import ServiceList
-    from rollbook_cli.connection.api_client import ApiClient, UnreachableError
 
 
 class Goal(NamedTuple):

@@ -4,16 +4,18 @@ Each long poll returns a complete instance list, so the command derives the chan
 lists.
 """
 
-from __future__ import annotations
-
 import sys
+from collections.abc import AsyncIterator, Iterator, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import click
 import msgspec
 
+from rollbook.model import Instance, ServiceList
+from rollbook.model.identifiers import InstanceKey
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.long_poll import poll_instances
 from rollbook_cli.output.formats import JSON, TABLE, no_headers_option, print_json
 from rollbook_cli.processes.watch_hook import check_command, command_argument, run_change_command
@@ -21,13 +23,6 @@ from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.tables_and_states import format_instance_state, format_instances
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.tables import make_visible
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Sequence
-
-    from rollbook.model import Instance, ServiceList
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook_cli.connection.api_client import ApiClient
 
 CHANGES: Final = "changes"
 

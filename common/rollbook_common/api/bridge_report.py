@@ -1,7 +1,5 @@
 """What the bridge tells other components: the origin of a copied instance, and its ``/status`` response."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

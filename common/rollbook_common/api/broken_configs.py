@@ -1,7 +1,5 @@
 """The report of configurations whose content no longer parses."""
 
-from __future__ import annotations
-
 import msgspec
 
 from rollbook.model.configs import ConfigKey

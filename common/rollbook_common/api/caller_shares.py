@@ -1,16 +1,12 @@
 """Describes how Nacos callers follow a service's weight overrides, slow start, and zone preference."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from rollbook.phrases import gettext_noop
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class ShareReason(StrEnum):

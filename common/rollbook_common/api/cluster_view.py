@@ -1,7 +1,5 @@
 """Response types for ``GET /cluster``, which reports one replica's view of the cluster."""
 
-from __future__ import annotations
-
 import msgspec
 
 from rollbook_common.api.encryption import EncryptionStatus

@@ -1,17 +1,13 @@
 """The states that a configuration passes through between the registry and the application."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from rollbook.model.configs import ConfigKey
 from rollbook.phrases import gettext_noop
-
-if TYPE_CHECKING:
-    from rollbook.model.config_responses import PodDeliveries
+lazy from rollbook.model.config_responses import PodDeliveries
 
 OUTDATED: Final = "outdated"
 """The client has not confirmed the current content. The registry derives this state from the MD5 hash."""

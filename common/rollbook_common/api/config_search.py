@@ -1,7 +1,5 @@
 """The response to a search of configurations."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """The lines of a keys file, and what a registry reports about the encryption of its durable records."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ A description can follow either an address or a count such as "3 instances", so 
 the singular and the plural.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from rollbook.phrases import gettext_noop

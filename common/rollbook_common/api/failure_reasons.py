@@ -1,7 +1,5 @@
 """The reasons that clients report when a health check or the delivery of a configuration fails."""
 
-from __future__ import annotations
-
 from typing import Final
 
 MAX_REASON_LENGTH: Final = 300

@@ -1,7 +1,5 @@
 """The response of ``GET /failures``, which lists the services that are failing."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The response of ``GET /installation``, which reports security gaps and the state of the stored data."""
 
-from __future__ import annotations
-
 import msgspec
 
 

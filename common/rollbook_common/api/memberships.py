@@ -1,7 +1,5 @@
 """Response types for ``GET /memberships``."""
 
-from __future__ import annotations
-
 import msgspec
 
 from rollbook.model.identifiers import ServiceKey

@@ -1,7 +1,5 @@
 """Response types for ``GET /client-problems`` and ``GET /services/{service}/pods``."""
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import Final
 

@@ -1,13 +1,8 @@
 """Recognizes the title of a namespace that someone has typed in place of its ID."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 def find_intended_namespaces(name: str, titles: Mapping[str, str]) -> list[str]:

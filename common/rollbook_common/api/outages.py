@@ -1,7 +1,5 @@
 """The response of ``GET /outages``, which lists the services that are down."""
 
-from __future__ import annotations
-
 import msgspec
 
 from rollbook.model.identifiers import ServiceKey

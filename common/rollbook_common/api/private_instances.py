@@ -1,7 +1,5 @@
 """The response of ``GET /services/{service}/private-instances``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -5,9 +5,8 @@ or without Kubernetes. A spec is the mapping under a manifest's ``spec`` key, an
 validated its structure. An invalid value raises a ``Problem`` that names the field.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 import msgspec
 
@@ -34,9 +33,6 @@ from rollbook.model.records import (
 )
 from rollbook.model.traffic_split import Subset
 from rollbook_common.settings.parsing import parse_duration
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 def parse_instance_spec(spec: Mapping[str, Any], instance_id: str = "") -> PersistentInstance:

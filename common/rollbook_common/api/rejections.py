@@ -1,7 +1,5 @@
 """The response of ``GET /rejections``, which lists the settings that have recently rejected clients."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -5,8 +5,6 @@ public. During a rolling upgrade, a client can run a different version than the 
 therefore needs a default, and no type may forbid unknown fields.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The messages that list, advance, and end the staged rollouts of ConfigMaps."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

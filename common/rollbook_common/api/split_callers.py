@@ -1,19 +1,14 @@
 """Response types for ``GET /services/{service}/split-callers``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
 from rollbook.model.identifiers import ServiceKey
+from rollbook.model.traffic_split import SubsetShare
 from rollbook.phrases import gettext_noop
 from rollbook_common.api.caller_shares import CallerShare, ShareReason
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.traffic_split import SubsetShare
 
 FULL_SUPPORT: Final = "full"
 ZERO_ONLY: Final = "zero_only"

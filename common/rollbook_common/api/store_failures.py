@@ -1,7 +1,5 @@
 """Advice for a failing or full record store, shared by ``rollbook doctor`` and the console."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The responses of the timeline, and of the search for changes that may have caused a failure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -11,12 +11,11 @@ time, and nothing is extracted to disk.
 The metadata module is imported on first use, because loading PyYAML would slow down every CLI command.
 """
 
-from __future__ import annotations
-
 import io
 import unicodedata
 import zipfile
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, BinaryIO, Final, NamedTuple, Protocol
 
 from rollbook.errors import Problem
 from rollbook.model.configs import CONFIG_TYPES, guess_config_type
@@ -37,10 +36,11 @@ from rollbook_common.configs.archive_layout import (
 from rollbook_common.configs.sql_detection import SCRIPT_NAME, is_sql_dump
 from rollbook_common.configs.zip_reader import iter_zip_files
 from rollbook_common.files.text_encoding import convert_to_utf8
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
+lazy from rollbook_common.configs.archive_metadata import (
+    iter_metadata_text,
+    parse_metadata,
+    parse_old_metadata,
+)
 
 _BASE_METADATA_BYTES: Final = 16 * 1024 * 1024
 _BASE_METADATA_ITEMS: Final = 20_000
@@ -346,8 +346,6 @@ class ConfigArchive:
 
     def _add_listed_files(self, found: _Found, files: dict[str, SourceFile], metadata: SourceFile) -> None:
         """Move the files that the metadata lists from ``files`` to ``found``."""
-        from rollbook_common.configs.archive_metadata import parse_metadata  # noqa: PLC0415
-
         # macOS decomposes accented letters in file names, so the spelling in the metadata takes precedence.
         spellings = {normalize_name(name): name for name in files if not name.isascii()}
         for number, item in enumerate(self._parse_metadata(metadata, parse_metadata), 1):
@@ -384,8 +382,6 @@ class ConfigArchive:
         )
 
     def _add_old_metadata(self, found: _Found, metadata: SourceFile) -> None:
-        from rollbook_common.configs.archive_metadata import parse_old_metadata  # noqa: PLC0415
-
         apps = self._parse_metadata(metadata, parse_old_metadata)
         unused = dict.fromkeys(apps)
         for name, (config, file) in found.items():
@@ -465,8 +461,6 @@ def _make_entry(name: str) -> zipfile.ZipInfo:
 
 def iter_metadata_file(configs: Iterable[ArchivedConfig]) -> Iterator[bytes]:
     """Yield the content of ``.metadata.yml``."""
-    from rollbook_common.configs.archive_metadata import iter_metadata_text  # noqa: PLC0415
-
     return (part.encode() for part in iter_metadata_text(map(_describe_config, configs)))
 
 

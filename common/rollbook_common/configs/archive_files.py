@@ -1,16 +1,12 @@
 """The files of an archive, which is a zip file or a directory, and the limits on their number and size."""
 
-from __future__ import annotations
-
 import re
 import sys
 import unicodedata
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _LONG_RUN_OF_MARKS: Final = re.compile(r"[^\w\x00-\x7f]{31}")
 

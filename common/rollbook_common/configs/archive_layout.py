@@ -1,14 +1,10 @@
 """Decides from the file names of an archive which files are clutter and which folder contains the groups."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from rollbook_common.configs.archive_files import SourceFile
+from rollbook_common.configs.archive_files import SourceFile
 
 METADATA_FILE: Final = ".metadata.yml"
 OLD_METADATA_FILE: Final = ".meta.yml"

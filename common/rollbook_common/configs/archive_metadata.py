@@ -4,20 +4,16 @@
 about a hundred times the size of the file, and would convert a data ID such as ``1.10`` to a number.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import re
 import types
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
 
 import yaml
 
 from rollbook_common.files.text_encoding import decode_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 _MAX_VALUE_LENGTH: Final = 256 * 1024
 _MAX_KEYS: Final = 32

@@ -1,7 +1,5 @@
 r"""Finds a string that a configuration contains in an escaped form, such as ``db\:3306`` or ``a&amp;b``."""
 
-from __future__ import annotations
-
 import html
 import re
 from typing import Final

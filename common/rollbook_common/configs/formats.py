@@ -1,7 +1,5 @@
 """Decides the format of a configuration, for every check, edit, and display of its content."""
 
-from __future__ import annotations
-
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, guess_config_type
 
 

@@ -4,18 +4,18 @@
 locates duplicate keys, excessive nesting, and the nonstandard constants ``NaN`` and ``Infinity``.
 """
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
-from rollbook.parsers.findings import MAX_DEPTH, make_depth_error, make_syntax_error, report_duplicate
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.parsers.findings import Finding
+from rollbook.parsers.findings import (
+    MAX_DEPTH,
+    Finding,
+    make_depth_error,
+    make_syntax_error,
+    report_duplicate,
+)
 
 JSON_TOKEN: Final = re.compile(
     r'("(?:[^"\\]++|\\.)*+"?)(?P<colon>\s*+:)?|[\[\]{}]|(?P<constant>NaN|-?Infinity)'

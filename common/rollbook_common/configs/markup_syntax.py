@@ -4,12 +4,11 @@ The checks load no external resources and expand no entities, so they are safe a
 attacks.
 """
 
-from __future__ import annotations
-
 import re
 import sys
+from collections.abc import Iterator
 from html.parser import HTMLParser
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from xml.parsers import expat  # only checks syntax; see XmlCheck
 
 from rollbook.parsers.findings import (
@@ -24,9 +23,6 @@ from rollbook.parsers.findings import (
     make_limit_error,
     make_syntax_error,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MAX_DECLARED_ATTRIBUTES: Final = 1000
 """expat compares each attribute in a DTD with the earlier ones, and visits them again for every element."""

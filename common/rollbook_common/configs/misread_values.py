@@ -4,22 +4,16 @@ When a user replaces a string, the intended value is known. When a user publishe
 checks ignore the conversions that are usually deliberate, such as those of ``off``, ``0.50``, and ``0xFF``.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 import yaml
 
-from rollbook.parsers.findings import make_finding
+from rollbook.parsers.findings import Finding, make_finding
 from rollbook.parsers.properties_parser import read_entries
 from rollbook.parsers.yaml_events import get_offset, prepare_source, read_events
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.parsers.findings import Finding
 
 _CHANGED_NUMBER: Final = re.compile(r"0[0-7]+|\+\d+|\d+[eE]\d+|[1-9]\d*(?::[0-5]?\d)+|[1-9]\d*\.\d*[1-9]0")
 """Matches numbers such as ``000415``, ``+86138``, ``12e3``, ``12:30``, and ``1.10``."""

@@ -3,8 +3,6 @@
 Pod annotations and sidecar flags use the same syntax, so the webhook and the sidecar share this parser.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from typing import Final, NamedTuple

@@ -6,15 +6,11 @@ such as the word "password", and examines only their surroundings. It never retu
 masked, so it takes linear time. Masking preserves line numbers, which diffs and search results rely on.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Container, Iterable, Iterator
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator
-
-    Span = tuple[int, int]
+type Span = tuple[int, int]
 
 MASK: Final = "\N{BULLET}".encode() * 6
 NEW_VALUE: Final = b" (new value)"

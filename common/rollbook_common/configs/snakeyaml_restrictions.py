@@ -1,19 +1,13 @@
 """Finds valid YAML that SnakeYAML 2.3, and therefore Spring Boot, rejects."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 import yaml
 
-from rollbook.parsers.findings import make_finding
+from rollbook.parsers.findings import Finding, make_finding
 from rollbook.parsers.yaml_events import LINE_BREAKS, scan_tokens
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.parsers.findings import Finding
 
 _PROBLEMS: Final = {
     "tab": "a tab in this position; replace it with a space",

@@ -1,7 +1,5 @@
 """Recognizes SQL scripts by their name and their first bytes, without the optional SQL parser."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import zlib

@@ -8,21 +8,20 @@ The registry runs this check in a thread, on content from its users. Each checke
 front of its parser, and reports content that exceeds them instead of reading it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 from rollbook.parsers.findings import ContentError, Finding, UncheckedContentError, normalize_content
 from rollbook.parsers.properties_parser import check_properties, parse_properties
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.json_syntax import check_json, parse_commented_json
 from rollbook_common.configs.markup_syntax import XmlCheck, check_html, check_xml
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+lazy from rollbook.parsers.toml_values import parse_toml
+lazy from rollbook_common.configs import misread_values
+lazy from rollbook_common.configs.yaml_syntax import check_yaml, find_yaml_error
 
 MAX_FINDINGS: Final = 10
 MAX_CHECKED_TOML_TABLES: Final = 100_000
@@ -78,8 +77,6 @@ def find_publish_warnings(data_id: str, text: str, config_type: str) -> list[Fin
     format_ = select_checked_format(data_id, config_type)
     findings = check_syntax(text, format_)
     if format_ in {"yaml", "properties"}:
-        from rollbook_common.configs import misread_values  # noqa: PLC0415  # slow to import
-
         find = (
             misread_values.find_misread_yaml if format_ == "yaml" else misread_values.find_misread_properties
         )
@@ -97,8 +94,6 @@ def find_parse_error(content: bytes, format_: str) -> str:
     finding = None
     try:
         if format_ == "yaml":
-            from rollbook_common.configs.yaml_syntax import find_yaml_error  # noqa: PLC0415  # slow to import
-
             finding = find_yaml_error(text)
         elif format_ == "json":
             parse_commented_json(text)
@@ -116,15 +111,11 @@ def find_parse_error(content: bytes, format_: str) -> str:
 
 
 def _check_toml(text: str) -> Iterable[Finding]:
-    from rollbook.parsers.toml_values import parse_toml  # noqa: PLC0415  # few registries store TOML
-
     parse_toml(text, max_tables=MAX_CHECKED_TOML_TABLES)
     return ()
 
 
 def _check_yaml(text: str) -> Iterable[Finding]:
-    from rollbook_common.configs.yaml_syntax import check_yaml  # noqa: PLC0415  # slow to import
-
     return check_yaml(text)
 
 

@@ -5,18 +5,14 @@ exactly once on each side are matched first, as in patience diff. ``difflib`` th
 between those lines, and gaps that are too large are reported as replaced.
 """
 
-from __future__ import annotations
-
 import bisect
 import difflib
 import io
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from rollbook_common.configs.secret_masking import mask_change
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 CONTEXT_LINES: Final = 3
 MAX_COMPARED_LINES: Final = 100

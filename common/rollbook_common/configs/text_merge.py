@@ -1,7 +1,5 @@
 """Merges two people's edits of the same text, line by line."""
 
-from __future__ import annotations
-
 import io
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Replaces a string in a configuration, and checks that applications will read the new string as intended."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -5,12 +5,11 @@ Spring Boot from starting, and indentation with characters that only look like s
 the structure. It also reports valid YAML that Spring Boot cannot parse.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 import yaml
 
@@ -18,6 +17,7 @@ from rollbook.parsers.findings import (
     FALSE_SPACES,
     IDEOGRAPHIC_SPACE,
     ContentError,
+    Finding,
     describe_false_space,
     make_finding,
     report_duplicate,
@@ -25,11 +25,6 @@ from rollbook.parsers.findings import (
 from rollbook.parsers.yaml_events import get_offset, make_yaml_error, prepare_source, read_events
 from rollbook.parsers.yaml_values import STANDARD_TAG, convert_scalar
 from rollbook_common.configs.snakeyaml_restrictions import find_snakeyaml_errors
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.parsers.findings import Finding
 
 _KEY: Final = r"""[\w.\[\]/"'-]++ *+"""
 _MISPLACED_SPACE: Final = re.compile(

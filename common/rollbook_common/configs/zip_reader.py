@@ -4,24 +4,20 @@
 checked while it is being read. The content of an entry is never decompressed beyond its declared size.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import re
 import stat
 import zipfile
 import zlib
+from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING, BinaryIO, Final
+from typing import BinaryIO, Final
+
+lazy import charset_normalizer
 
 from rollbook.errors import Problem
-from rollbook_common.configs.archive_files import SourceFile
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_common.configs.archive_files import ArchiveLimits
+from rollbook_common.configs.archive_files import ArchiveLimits, SourceFile
 
 _ENTRY_SIGNATURE: Final = b"PK\x01\x02"
 _END_SIGNATURE: Final = b"PK\x05\x06"
@@ -98,8 +94,6 @@ def _decode_names(entries: list[zipfile.ZipInfo]) -> tuple[dict[zipfile.ZipInfo,
     }
     if not raw_names:
         return {}, ""
-    import charset_normalizer  # noqa: PLC0415  # rarely needed
-
     # A few short names in GBK, such as 系统, are also valid UTF-8. Windows tools always declare UTF-8
     # when they use it, so an undeclared name from Windows is read as GBK.
     is_from_windows = all(entry.create_system == _WINDOWS for entry in raw_names)

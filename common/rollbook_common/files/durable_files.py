@@ -4,18 +4,14 @@ These helpers assume that the process can be killed, or the disk can fill up, at
 must never destroy data that was written earlier.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io
 import os
 import sys
-from typing import TYPE_CHECKING, Final, Self
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, Self
 
 MAX_DAMAGED_FILES: Final = 3
 """Number of damaged copies to keep for each file name. Older copies are deleted."""

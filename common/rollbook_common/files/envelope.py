@@ -5,8 +5,6 @@ and then by the body. Snapshots and journals are written incrementally, so they 
 their own checksums. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final, NamedTuple
 

@@ -3,19 +3,15 @@
 The errors name a line but never quote it, because it may contain secrets.
 """
 
-from __future__ import annotations
-
 import errno
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
 
 import webencodings
 
 from rollbook.errors import Problem
 from rollbook.net.registry_address import ACCEPTED_CREDENTIALS, are_valid_credentials
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from pathlib import Path
 
 BYTE_ORDER_MARK: Final = "\ufeff"
 

@@ -4,8 +4,6 @@ Unlike the SDK's parser for configurations, this loader rejects unknown tags. It
 expand to, because its callers traverse and print the values.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import yaml

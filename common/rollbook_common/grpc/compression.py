@@ -4,15 +4,10 @@ The sender compresses a message before it reaches the framing, so that many call
 messages that are sent to many clients are worth compressing.
 """
 
-from __future__ import annotations
-
 import zlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from rollbook_common.program.pausable_computations import BYTES_PER_STEP
-
-if TYPE_CHECKING:
-    from rollbook_common.program.pausable_computations import Steps
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP, Steps
 
 MIN_COMPRESSED_BYTES: Final = 2048
 """A smaller message needs only one or two packets, so compressing it would save little."""

@@ -1,7 +1,5 @@
 """The gRPC status codes, in their own module so that importing them does not load the framing code."""
 
-from __future__ import annotations
-
 import enum
 
 

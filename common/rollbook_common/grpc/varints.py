@@ -1,7 +1,5 @@
 """Protobuf's variable-length integers, for the code that handles messages without the protobuf runtime."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _CONTINUATION_BIT: Final = 0x80

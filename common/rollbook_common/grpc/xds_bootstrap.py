@@ -1,7 +1,5 @@
 """The parts of the sidecar's xDS support that the webhook and the operator also need."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -4,16 +4,12 @@ The check compares the annotations with the pod spec instead of relying on a rec
 may never have seen the pod. It tolerates invalid annotations.
 """
 
-from __future__ import annotations
-
 import posixpath
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_common.kubernetes.pods import is_active
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 SIDECAR_CONTAINER: Final = "rollbook-sidecar"
 

@@ -1,12 +1,8 @@
 """Recognizes the pods that ``kubectl debug --copy-to`` creates, which must not receive traffic."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
+from typing import Any
 
 _CLUSTER_LABEL_PREFIXES = ("topology.kubernetes.io/", "security.istio.io/", "service.istio.io/")
 _KUBECTL_MANAGER = re.compile(r"(?:kubectl|oc)(?:[.-]?\d[\d.]*)?(?:\.exe)?")

@@ -1,8 +1,7 @@
 """Parses the ``services.rollbook.io/<name>`` annotations, each of which adds a pod to one more service."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 import msgspec
 
@@ -12,9 +11,6 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
 from rollbook_common.kubernetes.pod_service_and_ports import InstancePort, parse_pod_ports
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 SERVICES_PREFIX: Final = "services.rollbook.io/"
 

@@ -13,8 +13,6 @@ within a period. A restarted container has a later start time, so its warning en
 All times are whole Unix seconds from the clock of the pod's node.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ When several files set the same value, kubectl uses the first. The ``kubernetes`
 ``current-context`` instead, so letting it merge the files could select a different cluster than kubectl.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import itertools
@@ -14,17 +12,15 @@ import os
 import re
 import shutil
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import yaml
 
 from rollbook.parsers.findings import ContentError
 from rollbook_common.files.text_encoding import decode_text
 from rollbook_common.files.yaml_loader import LimitedLoader
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 SECTIONS: Final = {"clusters": "cluster", "users": "user", "contexts": "context"}
 PATH_FIELDS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")

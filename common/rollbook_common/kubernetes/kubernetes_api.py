@@ -4,13 +4,12 @@ It uses the ``ApiClient`` of the ``kubernetes`` package for connections and auth
 watches itself, because the package's ``Watch`` supports neither metadata-only objects nor read timeouts.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json
+from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self, TypedDict
+from typing import Any, Final, Self, TypedDict
 
 import aiohttp
 import msgspec
@@ -21,9 +20,6 @@ from yarl import URL
 from rollbook import __version__
 from rollbook_common.kubernetes.kubeconfig import preview_kubeconfig, read_kubeconfig
 from rollbook_common.kubernetes.service_account import SERVICE_ACCOUNT_DIR, TokenFile
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping
 
 LIST_PAGE_SIZE: Final = 500
 

@@ -4,14 +4,10 @@ Kubernetes does not mark them, so they are recognized by name. The rules are nar
 named ``envoy`` or ``oauth2-proxy`` usually belongs to the application, and may need its configuration files.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook.net.registry_address import DEFAULT_SESSION_PORT
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 MESH_PROXIES: Final = frozenset({"istio-proxy", "linkerd-proxy", "kuma-sidecar", "consul-dataplane"})
 

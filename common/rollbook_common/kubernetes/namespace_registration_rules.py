@@ -8,19 +8,14 @@ from the pod's token or from the operator's request. The operator and the webhoo
 a pod's default Rollbook namespace.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
+from collections.abc import Iterable
+from typing import Final, Literal, NamedTuple, Self
 
 from rollbook import patterns
 from rollbook.errors import Problem, bad_value
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH, ServiceKey
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model.configs import ConfigKey
+lazy from rollbook.model.configs import ConfigKey
 
 SAME_NAMESPACE: Final = "."
 """Placeholder for the Rollbook namespace that has the same name as the Kubernetes namespace."""

@@ -3,10 +3,9 @@
 The chart's setup Job stops such an upgrade, and ``rollbook doctor`` recommends the same rules.
 """
 
-from __future__ import annotations
-
+from collections.abc import Collection, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.patterns import WILDCARD
@@ -19,11 +18,7 @@ from rollbook_common.kubernetes.pod_namespace import choose_pod_namespace
 from rollbook_common.kubernetes.pod_owners import find_workload
 from rollbook_common.kubernetes.pod_service_and_ports import NAMESPACE
 from rollbook_common.kubernetes.pods import is_active
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
+lazy from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 
 MAX_NAMED_USERS: Final = 10
 
@@ -59,8 +54,6 @@ class NamespaceUser(NamedTuple):
 
 async def list_namespace_users(kube: KubeApi, rules: NamespaceRules) -> set[NamespaceUser]:
     """List the objects that use Rollbook under the current rules."""
-    from rollbook_common.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # slow to import
-
     users = set()
     for kind, (path, selector) in _SOURCES.items():
         try:

@@ -4,19 +4,14 @@ The namespace is chosen when the pod is created, and never changes. Moving a run
 from its callers, its configurations, and its sidecar, which all stay where they are.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.kubernetes.pod_service_and_ports import NAMESPACE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 
 STARTED_IN: Final = "status.rollbook.io/namespace"
 """The annotation in which the webhook records the namespace of a pod that has no sidecar to remember it."""

@@ -1,13 +1,9 @@
 """Finds the workload that a pod belongs to."""
 
-from __future__ import annotations
+from collections.abc import Mapping
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    _Object = Mapping[str, Any]
+type _Object = Mapping[str, Any]
 
 _MAX_NAME_LENGTH: Final = 300
 BUILT_IN_KINDS: Final = frozenset({"deployment", "statefulset", "daemonset"})

@@ -9,8 +9,6 @@ like any other entry. The pod's UID is stored in ``cluster`` rather than ``owner
 removes all entries that a terminating pod owns, and the report must survive the termination.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -3,16 +3,12 @@
 The operator, the webhook and ``rollbook diff`` share these functions so that they agree about each pod.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
 
 from rollbook.model.identifiers import MAX_PORT
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 REGISTER: Final = "rollbook.io/register"
 SERVICE: Final = "rollbook.io/service"

@@ -3,13 +3,9 @@
 All programs share these pure functions, so that they interpret pods in the same way.
 """
 
-from __future__ import annotations
-
 import datetime as dt
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
+from typing import Any, Final
 
 REGISTERED_CONDITION: Final = "rollbook.io/registered"
 """The readiness gate condition, which becomes true once the pod is registered."""

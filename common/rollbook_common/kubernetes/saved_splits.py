@@ -4,8 +4,6 @@ The registry mounts the ConfigMap that holds them, so it knows the splits even i
 records. Otherwise, a canary would receive a full share until the operator had applied its policy again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

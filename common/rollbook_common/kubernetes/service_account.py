@@ -1,7 +1,5 @@
 """Reads the service account credentials that Kubernetes mounts into a pod."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final

@@ -4,17 +4,16 @@ The operator keeps the trusted CAs in a ConfigMap, and copies them into an annot
 that ConfigMap. The kubelet projects the annotation into a file, which the sidecar rereads before it connects.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+lazy from cryptography import x509
+lazy from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from rollbook.net.tls_context import make_verifying_context
 from rollbook_common.net.tls import find_certificates
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 SOURCE_ANNOTATION: Final = "trust.rollbook.io/source"
 """The ConfigMap from which a pod receives its CAs, as ``NAMESPACE/NAME``. Other operators ignore the pod."""
@@ -58,8 +57,6 @@ def is_issued_by(chain: Sequence[str], cas: Sequence[str], now: float) -> bool:
     The issuers must be valid at the time ``now``. The server certificate's own dates and host names are not
     checked, because a different CA bundle would not fix them.
     """
-    from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
-    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm  # noqa: PLC0415
 
     def is_signed_by(certificate: str, issuer: str) -> bool:
         try:
@@ -85,8 +82,6 @@ def is_issued_by(chain: Sequence[str], cas: Sequence[str], now: float) -> bool:
 
 def find_ca_expiry(chain: Sequence[str], cas: Sequence[str]) -> float:
     """Return the Unix time at which the CAs stop verifying a chain, or 0 if they did not issue it."""
-    from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
-
     expiries = set()
     for pem in (*chain[1:], *cas):
         with contextlib.suppress(ValueError):

@@ -8,8 +8,6 @@ Request fields are optional because, depending on the SDK, an unset field can be
 zero.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from typing import Any, Final

@@ -1,18 +1,15 @@
 """Encoding and decoding of the protobuf envelope around every Nacos gRPC message (see ``nacos.proto``)."""
 
-from __future__ import annotations
-
-import functools
-import importlib
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from rollbook_common.grpc.varints import encode_varint
+lazy from rollbook_common.nacos import proto
 
 PROTO_MODULE: Final = "rollbook_common.nacos.proto"
-"""Imported lazily, because protobuf adds 2 MiB to the memory footprint."""
+"""Protobuf adds 2 MiB of memory, so a server imports this module in a thread when a client first connects."""
 
 MAX_ENVELOPE_BYTES: Final = 64 * 1024
 """Size limit for everything but the body. Without it, a message full of headers takes seconds to decode."""
@@ -40,13 +37,7 @@ class Payload(msgspec.Struct, frozen=True):
     client_ip: str = ""
 
 
-@functools.cache
-def _load_proto() -> Any:
-    return importlib.import_module(PROTO_MODULE)
-
-
 def decode_payload(data: bytes) -> Payload:
-    proto = _load_proto()
     try:
         if len(data) > MAX_ENVELOPE_BYTES and (
             len(data) - len(proto.PayloadBodyMessage.FromString(data).body.value) > MAX_ENVELOPE_BYTES
@@ -71,7 +62,7 @@ def encode_payload(payload: Payload) -> bytes:
 
 
 def encode_metadata(type_name: str, headers: Mapping[str, str] | None = None, client_ip: str = "") -> bytes:
-    message = _load_proto().PayloadMessage()
+    message = proto.PayloadMessage()
     message.metadata.type = type_name
     message.metadata.clientIp = client_ip
     if headers:

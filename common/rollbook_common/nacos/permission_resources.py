@@ -1,7 +1,5 @@
 """Parses the resource of a Nacos permission, such as ``shop:*:config/orders-*``."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE

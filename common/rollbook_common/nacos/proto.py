@@ -5,8 +5,6 @@ versions close to the one that generated it. It also registers its messages in t
 pool, where they would conflict with those of ``nacos-sdk-python``.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from google.protobuf import any_pb2, descriptor_pb2, descriptor_pool, message_factory

@@ -12,24 +12,23 @@ Clients often edit an instance by sending back what they looked up. Each derived
 metadata entry from which the registered value can be restored, even after the split has changed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 import msgspec
 
-from rollbook.model.identifiers import NO_PORT
+from rollbook.model import Instance
+from rollbook.model.identifiers import NO_PORT, InstanceKey
 from rollbook.model.limits import MAX_WEIGHT
-from rollbook.model.traffic_split import compute_shares, exclude_idle_subsets, find_subset, list_percentages
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook.model.traffic_split import Subset
+from rollbook.model.traffic_split import (
+    Subset,
+    compute_shares,
+    exclude_idle_subsets,
+    find_subset,
+    list_percentages,
+)
 
 SPLIT_WEIGHT_KEY: Final = "rollbook.split.weight"
 """The metadata key whose value is ``REGISTERED:DERIVED``."""

@@ -1,14 +1,9 @@
 """Reads the users, roles and permissions of Nacos, which requires an administrator."""
 
-from __future__ import annotations
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
+from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 from rollbook_common.nacos_client.json_endpoints import Response, read_list
-
-if TYPE_CHECKING:
-    from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
-
 
 _QUERY: Final = {"search": "accurate"}
 

@@ -10,18 +10,14 @@ A copy can also have only the origin in its metadata. This is true of the copies
 that has no room for the key on a server that replaces IDs.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
+from rollbook.model import Instance
 from rollbook.model.identifiers import MAX_HOST_LENGTH, MAX_ID_LENGTH
 from rollbook.model.limits import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
 from rollbook_common.api.bridge_report import ORIGIN_KEY
-
-if TYPE_CHECKING:
-    from rollbook.model import Instance
 
 
 class _Mark(NamedTuple):

@@ -4,21 +4,16 @@ Nacos has no endpoint that lists them. The beta release has its own endpoint, bu
 only by its tag. Nacos 2.5 and later record the tags in the history, which they keep for 30 days by default.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from rollbook.errors import Problem
-from rollbook.model.configs import BETA, ENCRYPTED_DATA_KEY_HEADER, TAG_PREFIX, compute_md5
+from rollbook.model.configs import BETA, ENCRYPTED_DATA_KEY_HEADER, TAG_PREFIX, ConfigKey, compute_md5
+from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 from rollbook_common.nacos_client.json_endpoints import Response, convert, name_config, read, read_list
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
-    from rollbook_common.nacos_client.listings import RemoteServer
+from rollbook_common.nacos_client.listings import RemoteServer
 
 
 class NacosRelease(NamedTuple):

@@ -1,21 +1,22 @@
 """One HTTP/2 connection to a Nacos gRPC port, with its unary calls and its push stream."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, cast
+from collections.abc import Callable
+from typing import Final, cast
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
-from rollbook_common.grpc.framing import CallCancelled, MessageIncomplete, MessageReceived, RequestEnded
+from rollbook_common.grpc.framing import (
+    CallCancelled,
+    GrpcCall,
+    GrpcEvent,
+    MessageIncomplete,
+    MessageReceived,
+    RequestEnded,
+)
 from rollbook_common.grpc.http2 import Http2Error
 from rollbook_common.nacos_client.grpc_framing import ClientFraming
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_common.grpc.framing import GrpcCall, GrpcEvent
-    from rollbook_common.nacos_client.remote_settings import RemoteAddress
+from rollbook_common.nacos_client.remote_settings import RemoteAddress
 
 HANDOVER_TIME: Final = 3.0
 """Seconds that the socket stays open after the server has asked the bridge to reconnect.

@@ -1,19 +1,13 @@
 """The client side of gRPC, without I/O. Message framing and flow control are shared with the registry."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 from urllib.parse import unquote
 
 from rollbook_common.grpc.framing import GrpcCall, GrpcFraming
-from rollbook_common.grpc.header_compression import encode_headers
+from rollbook_common.grpc.header_compression import Header, encode_headers
 from rollbook_common.grpc.http2 import ErrorCode
 from rollbook_common.grpc.status import GrpcStatus
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_common.grpc.header_compression import Header
 
 
 class CallFailure(NamedTuple):

@@ -1,10 +1,9 @@
 """The Nacos gRPC requests that the bridge sends, and the pushes that it receives."""
 
-from __future__ import annotations
-
 import asyncio
 import random
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import structlog
@@ -17,14 +16,9 @@ from rollbook_common.grpc.framing import MAX_MESSAGE_BYTES
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.messages import BATCH_REGISTER, ErrorCode, GrpcInstance
 from rollbook_common.nacos.payload import InvalidPayload, Payload, decode_payload, encode_payload
-from rollbook_common.nacos_client.http_and_login import to_tenant
+from rollbook_common.nacos_client.grpc_channel import GrpcChannel
+from rollbook_common.nacos_client.http_and_login import RemoteHttpApi, to_tenant
 from rollbook_common.net.lag_tolerant_timeout import lag_tolerant_timeout
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping, Sequence
-
-    from rollbook_common.nacos_client.grpc_channel import GrpcChannel
-    from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 
 log = structlog.get_logger("rollbook.bridge")
 

@@ -1,7 +1,5 @@
 """HTTP requests to the remote side, with failover between its addresses, and the login that gRPC shares."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os
@@ -9,8 +7,9 @@ import random
 import re
 import ssl
 import time
+from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
@@ -19,14 +18,8 @@ from rollbook import __version__
 from rollbook.errors import Problem, copy_problem
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.net.tls_context import choose_system_context
-from rollbook_common.nacos_client.remote_settings import read_credentials
+from rollbook_common.nacos_client.remote_settings import RemoteAddress, RemoteSettings, read_credentials
 from rollbook_common.net.tls import make_tls_context_factory
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from rollbook_common.nacos_client.remote_settings import RemoteAddress, RemoteSettings
-
 
 CONNECT_TIMEOUT: Final = 5.0
 READ_TIMEOUT: Final = 10.0

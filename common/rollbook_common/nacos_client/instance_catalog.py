@@ -1,18 +1,14 @@
 """Reads a service's settings and all of its instances, including those that subscribers never receive."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec import field
 
 from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.nacos.messages import GrpcInstance
+from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 from rollbook_common.nacos_client.json_endpoints import PAGE_SIZE, Response, convert, read
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 
 _WHOLE_PAGE: Final[dict[str, Any]] = {"pageNo": 1, "pageSize": PAGE_SIZE}
 

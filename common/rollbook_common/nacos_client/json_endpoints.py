@@ -1,22 +1,15 @@
 """Reads the JSON endpoints of Nacos 2 and 3, so that a failure never passes for an empty result."""
 
-from __future__ import annotations
-
 import itertools
+from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from rollbook.errors import Problem
-from rollbook_common.nacos_client.http_and_login import to_tenant
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.nacos_client.http_and_login import HttpResponse, RemoteHttpApi
-
+from rollbook.model.configs import ConfigKey
+from rollbook_common.nacos_client.http_and_login import HttpResponse, RemoteHttpApi, to_tenant
 
 type Endpoints = Mapping[str, Mapping[str, str | int]]
 """The path and query of the same request in each version of the API, in order of preference."""

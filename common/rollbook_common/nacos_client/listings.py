@@ -5,13 +5,12 @@ would look like a deletion, so each listing is checked against the server's tota
 returning a partial result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import weakref
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
+from collections.abc import Callable, Hashable
+from typing import Final, Literal, NamedTuple, Self
 
 import msgspec
 import structlog
@@ -29,14 +28,11 @@ from rollbook_common.nacos_client.http_and_login import (
     to_tenant,
 )
 from rollbook_common.nacos_client.json_endpoints import Response, read, read_pages
+from rollbook_common.nacos_client.remote_settings import RemoteAddress, RemoteSettings
 from rollbook_common.net.lag_tolerant_timeout import lag_tolerant_timeout
 from rollbook_common.net.tls import make_tls_context_factory
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
-
-    from rollbook_common.nacos_client.grpc_requests import RemoteConnection, RemoteService
-    from rollbook_common.nacos_client.remote_settings import RemoteAddress, RemoteSettings
+lazy from rollbook_common.nacos_client.grpc_channel import GrpcChannel
+lazy from rollbook_common.nacos_client.grpc_requests import RemoteConnection, RemoteService
 
 log = structlog.get_logger("rollbook.bridge")
 
@@ -156,9 +152,6 @@ class RemoteServer:
         on_config: Callable[[ConfigKey], object] | None = None,
     ) -> RemoteConnection:
         """Log in and open a gRPC connection, trying each address once."""
-        # Import lazily, because the CLI uses this module and may be installed without hpack.
-        from rollbook_common.nacos_client.grpc_channel import GrpcChannel  # noqa: PLC0415
-        from rollbook_common.nacos_client.grpc_requests import RemoteConnection  # noqa: PLC0415
 
         async def attempt(address: RemoteAddress) -> RemoteConnection:
             channel, tls = GrpcChannel(address), self._tls() if address.tls else None

@@ -4,19 +4,15 @@ Connections, subscribers and listeners are known only to the node that a client 
 that aggregate them silently omit any node that is slow or unreachable, so each node is asked directly.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import field
 
+from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, ServiceKey
 from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
+from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 from rollbook_common.nacos_client.json_endpoints import Response, name_config, read
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 
 
 class Connection(Response, frozen=True):

@@ -1,8 +1,8 @@
 """Parses and validates the flags that describe the remote side, for the bridge and the CLI."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
 from urllib.parse import urlsplit
 
 from rollbook.errors import Problem, bad_value, missing_value
@@ -11,10 +11,6 @@ from rollbook.model.identifiers import MAX_PORT
 from rollbook.net.registry_address import DEFAULT_HTTP_PORT, DEFAULT_SESSION_PORT
 from rollbook_common.files.text_encoding import read_text
 from rollbook_common.net.tls import make_tls_context_factory
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from pathlib import Path
 
 GRPC_PORT_OFFSET: Final = 1000
 

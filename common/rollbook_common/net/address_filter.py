@@ -8,15 +8,11 @@ The most specific matching network takes precedence, and an allow rule wins a ti
 callers must resolve a host name first and then connect to the same address that they checked.
 """
 
-from __future__ import annotations
-
 import ipaddress
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from rollbook.errors import bad_value
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 _Network = ipaddress.IPv4Network | ipaddress.IPv6Network

@@ -6,26 +6,20 @@ but must not use anything that these classes inherit from aiohttp, apart from th
 and ``transport``.
 """
 
-from __future__ import annotations
-
+import asyncio
 import contextlib
 import operator
 import os
 import re
+from collections.abc import Awaitable, Callable, Iterable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol, cast
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, cast
 
-from aiohttp import EMPTY_PAYLOAD, MultipartReader, StreamReader, WSMsgType, web
+from aiohttp import EMPTY_PAYLOAD, ClientWebSocketResponse, MultipartReader, StreamReader, WSMsgType, web
 from aiohttp._websocket.reader import WebSocketDataQueue, WebSocketReader
 from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http import SERVER_SOFTWARE, HttpResponseParser, RawRequestMessage, RawResponseMessage
 from aiohttp.http_exceptions import HttpProcessingError
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from aiohttp import ClientWebSocketResponse
 
 SERVER_HEADER: Final = SERVER_SOFTWARE
 """The value of the ``Server`` header in aiohttp's responses."""

@@ -9,8 +9,6 @@ healthy and two consecutive failures make it unhealthy. A healthy application is
 After a failure it is checked every second, so that both an outage and a recovery are detected quickly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,17 +4,13 @@ Without these checks, any web page could access a registry or sidecar that runs 
 visitor's browser.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
 from rollbook.caches import bounded_cache
 from rollbook.errors import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 _PRIVATE_SUFFIXES: Final = (
     ".internal",

@@ -11,13 +11,13 @@ h11 receives only the status lines. The status alone decides the result, and han
 often send headers that h11 would reject, or omit the blank line for which it would wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 from http import HTTPStatus
 from typing import Final
+
+lazy import h11
 
 HEALTHY_STATUSES: Final = range(200, 400)
 """Status codes that pass a health check. The kubelet accepts the same range."""
@@ -98,8 +98,6 @@ async def discard_response(reader: asyncio.StreamReader, *, timeout: float) -> N
 
 @functools.lru_cache(maxsize=64)  # h11 would otherwise add 25% to the CPU time of a health check
 def _parse_status(line: bytes) -> int | None:
-    import h11  # noqa: PLC0415  # a sidecar with a TCP health check does not need it
-
     connection = h11.Connection(h11.CLIENT)
     # h11 expects a request before a response, and accepts status 101 only if the request offered an upgrade.
     connection.send(h11.Request(method="GET", target="/", headers=[("Host", ""), ("Upgrade", "any")]))

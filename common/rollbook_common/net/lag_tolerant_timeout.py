@@ -1,14 +1,10 @@
 """A timeout that does not blame the remote side for delays in the local event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable
+from typing import Final
 
 TIMER_TOLERANCE: Final = 0.05
 """A timer that fires more than this many seconds late indicates event loop lag."""

@@ -3,17 +3,12 @@
 Connecting a UDP socket makes the kernel choose a route and a source address without sending any packets.
 """
 
-from __future__ import annotations
-
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 from urllib.parse import urlsplit
 
 from rollbook.net import dns
 from rollbook.net.registry_address import parse_session_url
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 async def find_address_facing_registry(registries: Sequence[str]) -> str:

@@ -9,8 +9,6 @@ and authenticates as it does for a session. The subprotocol selects the Nacos AP
 - A text message from the sidecar contains its renewed credentials, as the value of ``Authorization``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 RELAY_PATH: Final = "/relay"

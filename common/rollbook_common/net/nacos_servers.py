@@ -1,17 +1,13 @@
 """Parses the addresses of Nacos servers, as they are written in the settings of applications."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 from rollbook.errors import bad_value
 from rollbook.model.identifiers import MAX_PORT
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_PORT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _ADDRESS: Final = re.compile(

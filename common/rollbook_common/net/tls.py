@@ -1,23 +1,19 @@
 """Builds the TLS contexts that clients use to verify a registry, and reloads rotated certificate files."""
 
-from __future__ import annotations
-
 import logging
 import re
 import ssl
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import webencodings
+lazy from cryptography import x509
 
 from rollbook.errors import Problem
 from rollbook.net.tls_context import make_verifying_context
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 log = logging.getLogger("rollbook.client")
 
@@ -51,8 +47,6 @@ def read_validity_period(chain: bytes) -> ValidityPeriod:
     Raises:
         ValueError: a certificate is missing, truncated, or damaged.
     """
-    from cryptography import x509  # noqa: PLC0415  # not installed with the sidecar
-
     leaf, *others = x509.load_pem_x509_certificates(chain)
     if chain.count(b"-----BEGIN CERTIFICATE-----") > 1 + len(others):
         raise ValueError("a certificate is truncated")

@@ -4,8 +4,6 @@ A user who forgot an extra, such as ``registry``, gets installation instructions
 ``ImportError`` later.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from typing import Final

@@ -1,18 +1,13 @@
 """HTTP server for ``/healthz``, ``/readyz``, and ``/metrics``, used by the operator, webhook, and bridge."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import Any
 
 from aiohttp import web
+lazy from prometheus_client import CollectorRegistry
 
 from rollbook_common.program.metrics_format import encode_metrics
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping
-
-    from prometheus_client import CollectorRegistry
 
 
 def create_health_app(

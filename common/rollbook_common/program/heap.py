@@ -1,12 +1,8 @@
 """Returns unused memory from the C library's heap to the operating system."""
 
-from __future__ import annotations
-
 import functools
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+lazy import ctypes
 
 
 def trim_heap() -> None:
@@ -18,6 +14,4 @@ def trim_heap() -> None:
 
 @functools.cache
 def _find_malloc_trim() -> Callable[[int], int] | None:
-    import ctypes  # noqa: PLC0415  # ctypes uses memory too, and few processes ever need it
-
     return getattr(ctypes.CDLL(None), "malloc_trim", None)

@@ -1,11 +1,7 @@
 """Rate limiting for log messages that clients can trigger."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable
+from typing import Final
 
 REPEAT_INTERVAL: Final = 60.0
 MAX_MESSAGES_PER_INTERVAL: Final = 64

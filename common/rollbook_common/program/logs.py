@@ -1,19 +1,15 @@
 """Configures structured logging to standard error."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
 import select
 import sys
 import threading
-from typing import TYPE_CHECKING, Final, TextIO, cast
+from typing import Final, TextIO, cast
 
 import structlog
-
-if TYPE_CHECKING:
-    from structlog.typing import Processor
+from structlog.typing import Processor
 
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 AUTO: Final = "auto"

@@ -7,19 +7,12 @@ configuration can take a thousand times longer than searching another.
 Other tasks can change the program's state during a pause.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from typing import Any, Final
 
-from rollbook_common.program.pausable_computations import sort_in_steps
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-
-    from rollbook_common.program.pausable_computations import Steps
-
+from rollbook_common.program.pausable_computations import Steps, sort_in_steps
 
 SLICE_SECONDS: Final = 0.005
 """How long a loop runs before it lets other tasks run."""

@@ -4,15 +4,10 @@ Core modules use this form because they cannot depend on the event loop. The cal
 usually through :func:`rollbook_common.program.pacing.run_paced`.
 """
 
-from __future__ import annotations
-
 import heapq
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 type Steps[T] = Generator[None, None, T]
 """A computation that yields between its steps and returns a result."""

@@ -4,19 +4,14 @@ Unlike ``click.progressbar``, the bar stays hidden during short operations, make
 leaves nothing behind.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys
 import time
-from typing import TYPE_CHECKING, Final, Self
+from collections.abc import Collection, Iterator
+from typing import Final, Self
 
 from rollbook_common.program.terminal_output import STATUS_LINE
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
 
 DELAY: Final = 0.5
 """Seconds before the bar first appears."""

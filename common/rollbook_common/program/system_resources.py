@@ -1,10 +1,10 @@
 """Raises the file descriptor limit, and recognizes errors caused by exhausted local resources."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
+import sys
 from typing import Final
+lazy import resource  # unavailable on Windows
 
 SPARE_DESCRIPTORS: Final = 128
 """File descriptors reserved for listening sockets, files, the Kubernetes API server and gRPC."""
@@ -21,9 +21,7 @@ def is_local_shortage(error: BaseException) -> bool:
 
 def raise_descriptor_limit(wanted: int) -> int:
     """Raise the descriptor limit toward ``wanted`` connections, and return how many it can support."""
-    try:
-        import resource  # noqa: PLC0415  # not available on Windows
-    except ImportError:
+    if sys.platform == "win32":
         return wanted
     needed = wanted + SPARE_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -1,20 +1,16 @@
 """Formats tables for people. On a terminal, they are colored and shortened to fit its width."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys
 import unicodedata
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import click
 
 from rollbook_common.program.terminal_output import make_visible as make_visible  # noqa: PLC0414  # re-exported
 from rollbook_common.program.terminal_output import style
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 COLUMN_SEPARATOR: Final = "  "
 MIN_COLUMN_WIDTH: Final = 12

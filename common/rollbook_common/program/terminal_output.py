@@ -6,8 +6,6 @@ as in ``<1B>``. There are two exceptions: the colors that `style` adds, and byte
 or a file, which remain exact.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io
@@ -15,12 +13,10 @@ import json
 import os
 import re
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 import click
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _CSI: Final = "\x1b["
 _OWN_CSI: Final = f"{_CSI}{int.from_bytes(os.urandom(8))};"

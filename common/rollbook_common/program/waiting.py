@@ -1,7 +1,5 @@
 """Waiting for an event where a timeout is a normal outcome, as in a periodic task that can be woken early."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

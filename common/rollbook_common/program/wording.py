@@ -1,7 +1,5 @@
 """Helpers for wording messages that people read."""
 
-from __future__ import annotations
-
 
 def format_count(count: int, noun: str, plural: str = "") -> str:
     """Format a count and a noun, such as ``1 record``. Pass ``plural`` if the noun is irregular."""

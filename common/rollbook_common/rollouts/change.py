@@ -1,14 +1,10 @@
 """Describes what a rollout changes in one configuration. This module performs no I/O."""
 
-from __future__ import annotations
-
 import enum
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
 
 from rollbook.model.configs import compute_md5
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 class PastVersion(Protocol):

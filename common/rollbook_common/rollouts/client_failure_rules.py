@@ -4,20 +4,20 @@ Clients that have no ID and share an address cannot be told apart, so they are w
 remembers how much worked when they were selected, and requires that at least as much keeps working.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
-from rollbook.model.config_responses import CONNECTION_EVIDENCE, EVIDENCE_KINDS, HEALTH_EVIDENCE, UNHEALTHY
+from rollbook.model.config_responses import (
+    CONNECTION_EVIDENCE,
+    EVIDENCE_KINDS,
+    HEALTH_EVIDENCE,
+    UNHEALTHY,
+    ListeningClient,
+)
 from rollbook_common.api.config_delivery import DELIVERED, RELOAD_FAILED, WRITE_FAILED, describe_state
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model.config_responses import ListeningClient
 
 DISAPPEARED: Final = "it disconnected and has not returned, or it restarted as a new process"
 NOT_RECOVERED: Final = "it has not become healthy with the new content"

@@ -5,17 +5,16 @@ a rollout, so any process can resume it. Several configurations can be rolled ou
 selection of clients, but each has its own judge, because a client can watch any subset of them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Protocol
 
-from rollbook.model.config_responses import TERMINATING
+from rollbook.model.config_responses import TERMINATING, ConfigClients, GrayVersion, ListeningClient
 from rollbook.model.configs import MAX_GRAY_IPS, NEW_PODS, is_client_id
 from rollbook_common.program.wording import format_count
 from rollbook_common.rollouts import judge as judging
-from rollbook_common.rollouts.change import Precedent
+from rollbook_common.rollouts.change import Precedent, StagedChange
 from rollbook_common.rollouts.client_failure_rules import is_failing, is_working
 from rollbook_common.rollouts.findings import Findings, summarize
 from rollbook_common.rollouts.judge import (
@@ -26,13 +25,7 @@ from rollbook_common.rollouts.judge import (
     UnobservedError,
 )
 from rollbook_common.rollouts.selection import count_share, find_reached, list_candidates
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook.model.config_responses import ConfigClients, GrayVersion, ListeningClient
-    from rollbook_common.rollouts.change import StagedChange
-    from rollbook_common.rollouts.settings import RolloutOptions
+from rollbook_common.rollouts.settings import RolloutOptions
 
 POLL_INTERVAL: Final = 0.5
 

@@ -1,9 +1,7 @@
 """Summarizes what the judges of a rollout have seen."""
 
-from __future__ import annotations
-
 import dataclasses
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from rollbook.model.config_responses import (
     ADDRESS_EVIDENCE,
@@ -12,11 +10,7 @@ from rollbook.model.config_responses import (
     HEALTH_EVIDENCE,
 )
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_common.rollouts.judge import RolloutJudge
+from rollbook_common.rollouts.judge import RolloutJudge
 
 
 @dataclasses.dataclass

@@ -6,14 +6,13 @@ in which a client could not be observed does not count. This module performs no 
 an argument.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
-from rollbook.model.config_responses import TERMINATING
+from rollbook.model.config_responses import TERMINATING, ConfigClients, ListeningClient
 from rollbook.model.configs import POD_ID_PREFIX, is_client_id
 from rollbook_common.program.wording import format_count
 from rollbook_common.rollouts.client_failure_rules import (
@@ -33,12 +32,7 @@ from rollbook_common.rollouts.selection import (
     list_candidates,
     select_targets,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model.config_responses import ConfigClients, ListeningClient
-    from rollbook_common.rollouts.settings import RolloutOptions
+from rollbook_common.rollouts.settings import RolloutOptions
 
 TERMINATION_GRACE: Final = 3.0
 """Seconds before a failure is final. A deleted pod can turn unhealthy before the operator reports it."""

@@ -4,20 +4,14 @@ A target is a client's ID or, if the client has none, its address. An address se
 connects from it, including those that have an ID.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
-from rollbook.model.config_responses import TERMINATING
+from rollbook.model.config_responses import TERMINATING, ConfigClients, ListeningClient
 from rollbook.model.configs import BETA, NEW_PODS, TAG_PREFIX
 from rollbook_common.rollouts.client_failure_rules import is_working, rank_evidence
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from rollbook.model.config_responses import ConfigClients, ListeningClient
 
 MUCH_LARGER: Final = 1.5
 """A selection is much larger than requested if it exceeds the share by more than this factor."""

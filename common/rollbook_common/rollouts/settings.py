@@ -1,15 +1,11 @@
 """The settings of a rollout, as flags of the CLI and as annotations of a ConfigMap."""
 
-from __future__ import annotations
-
 import hashlib
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final, NamedTuple
 
 from rollbook.model.config_responses import ADDRESS_EVIDENCE, HEALTH_EVIDENCE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 PUBLISH_LABEL: Final = "rollbook.io/publish"
 CONFIG_TYPE: Final = "rollbook.io/config-type"

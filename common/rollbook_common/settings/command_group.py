@@ -1,7 +1,5 @@
 """Help conventions that all Rollbook programs share."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final
 

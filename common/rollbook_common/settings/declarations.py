@@ -10,13 +10,13 @@ a Service named ``rollbook``, they share the prefix of the settings, as in ``ROL
 are recognized by their name and value together, and ignored.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, get_type_hints
+from typing import Any, Final, get_type_hints
+lazy import difflib
 
 import click
 from click.core import ParameterSource
@@ -31,9 +31,7 @@ from rollbook_common.settings.definitions import (
     SettingMetadata,
 )
 from rollbook_common.settings.toml_values import parse_toml
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+lazy from rollbook_common.settings import help_text, report
 
 __all__ = [
     "VARIABLE_PREFIX",
@@ -143,8 +141,6 @@ def is_service_link(name: str, value: str) -> bool:
 
 
 def find_closest_name(name: str, names: Collection[str], *, min_similarity: float = 0.6) -> str:
-    import difflib  # noqa: PLC0415  # rarely needed, so a lazy import saves memory
-
     found = difflib.get_close_matches(name, list(names), n=1, cutoff=min_similarity)
     return found[0] if found else ""
 
@@ -320,8 +316,6 @@ def _note_flag(key: str) -> Callable[[click.Context, click.Parameter, bool], Non
 def _report_settings(
     context: click.Context, settings: object, definitions: list[SettingDefinition], *, prints: bool
 ) -> None:
-    from rollbook_common.settings import report  # noqa: PLC0415  # not needed by a running server
-
     if prints:
         sources = {item.field: _find_value_source(context, item) for item in definitions}
         listed = [item for item in definitions if sources[item.field] or not item.meta.hidden]
@@ -340,8 +334,6 @@ class SettingsCommand(click.Command):
         if not self.groups:
             super().format_options(ctx, formatter)
             return
-        from rollbook_common.settings import help_text  # noqa: PLC0415  # not needed by a running server
-
         show_all = ctx.meta.get(_HELP_ALL_KEY, False)
         help_text.write_options(
             ctx, formatter, setting_flags=self.setting_flags, groups=self.groups, show_all=show_all

@@ -4,17 +4,17 @@ A :class:`SettingDefinition` derives the flag, variable and key from a field's n
 all three sources. Programs create these objects through :mod:`rollbook_common.settings.declarations`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 from click.core import ParameterSource
+lazy from click.shell_completion import CompletionItem
 
 from rollbook_common.settings.parsing import (
     ACCEPTED_BOOLEAN,
@@ -26,13 +26,7 @@ from rollbook_common.settings.parsing import (
     parse_integer,
     parse_number,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from click.shell_completion import CompletionItem
-
-    from rollbook_common.settings.toml_values import TomlForm
+from rollbook_common.settings.toml_values import TomlForm
 
 VARIABLE_PREFIX: Final = "ROLLBOOK_"
 

@@ -7,19 +7,15 @@ Grouping affects only the help text, so every option is still parsed, completed 
 This module is imported on demand, because a running server does not need it.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
+from collections.abc import Sequence
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook_common.settings.definitions import OptionGroup
+from rollbook_common.settings.definitions import OptionGroup
 
 _UNGROUPED_TITLE: Final = "Other options"
 _GENERAL_TITLE: Final = "General"

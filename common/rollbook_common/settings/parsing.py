@@ -3,8 +3,6 @@
 On invalid input, each parser raises a ``ValueError`` whose message describes the accepted format.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Final

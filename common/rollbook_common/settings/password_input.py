@@ -1,16 +1,11 @@
 """Reads passwords. They are never accepted as arguments, which other users can see in the process list."""
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import click
 
 from rollbook_common.files.text_encoding import decode_text
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def read_password(prompt: str, file: Path | None, *, confirm: bool) -> str:

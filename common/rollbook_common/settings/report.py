@@ -3,16 +3,12 @@
 This module is imported on demand, because a running server does not need it.
 """
 
-from __future__ import annotations
-
 import json
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook_common.settings.definitions import SettingDefinition
+from rollbook_common.settings.definitions import SettingDefinition
 
 _MAX_ALIGNED_WIDTH: Final = 40
 """Longer lines are ignored when aligning comments, so that one long value does not widen every line."""

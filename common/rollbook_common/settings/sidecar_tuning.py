@@ -5,8 +5,6 @@ webhook depends on, or that have their own annotation belong in ``SidecarSetting
 ``values.schema.json`` repeats the names.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

@@ -5,15 +5,14 @@ it is more natural to write them as numbers, arrays or tables. Converting these 
 means that each setting still has only one parser.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+lazy import tomllib
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+lazy from rollbook.parsers.toml_values import check_toml_limits
 
 
 class TomlForm(NamedTuple):
@@ -49,10 +48,6 @@ _OCTAL_ASSIGNMENT: Final = r"""^[ \t]*["']?([\w-]+)["']?[ \t]*=[ \t]*(0o[0-7_]+)
 
 def parse_toml(text: str) -> dict[str, object]:
     """Parse a settings file, preserving the details of number literals that ``tomllib`` discards."""
-    import tomllib  # noqa: PLC0415  # most programs have no file, so a lazy import saves memory
-
-    from rollbook.parsers.toml_values import check_toml_limits  # noqa: PLC0415
-
     check_toml_limits(text)
     found = tomllib.loads(text, parse_float=_Float)
     for key, literal in re.findall(_OCTAL_ASSIGNMENT, text, re.MULTILINE):

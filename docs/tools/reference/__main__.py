@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from docs.tools.reference.pages import PAGES, regenerate
 
 for page in PAGES:

@@ -1,18 +1,14 @@
 """Renders the Helm chart's values, alerts, and custom resources."""
 
-from __future__ import annotations
-
 import functools
 import json
 import operator
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
 
 import yaml
 from docs.tools.reference.markdown import ROOT, format_table, format_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 CHART: Final = ROOT / "charts/rollbook"
 

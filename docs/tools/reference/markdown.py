@@ -1,13 +1,9 @@
 """Converts plain descriptions to Markdown."""
 
-from __future__ import annotations
-
 import re
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+from typing import Final
 
 ROOT: Final = Path(__file__).parents[3]
 

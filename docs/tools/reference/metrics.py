@@ -4,18 +4,14 @@ Many metrics are exported only when a feature is in use, so this module reads th
 source code instead of scraping a process. Tests guard against declarations that it does not recognize.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from docs.tools.reference.markdown import ROOT, format_table, format_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 SECTIONS: Final = {
     "registry": "registry/",

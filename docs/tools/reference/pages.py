@@ -1,15 +1,11 @@
 """Finds the generated parts of a page and fills them in."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping
+from typing import Final
 
 from docs.tools.reference import chart, metrics, settings
 from docs.tools.reference.markdown import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 _RENDERERS: Final[Mapping[str, Callable[..., str]]] = {
     "alerts": chart.render_alerts,

@@ -1,21 +1,17 @@
 """Renders a program's settings, one row for each."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from docs.tools.reference.markdown import format_table, format_text
 
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.settings.declarations import list_settings
+from rollbook_common.settings.definitions import SettingDefinition
 from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.webhook.settings import WebhookSettings
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_sidecar.settings import SidecarSettings
-
-if TYPE_CHECKING:
-    from rollbook_common.settings.definitions import SettingDefinition
 
 PROGRAMS: Final = {
     "registry": RegistrySettings,

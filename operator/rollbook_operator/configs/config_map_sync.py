@@ -9,20 +9,19 @@ for a few ConfigMaps at a time. Long-lived state is kept per ConfigMap and per c
 but never per key that cannot be published, because nothing limits the number of such keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
 import functools
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Final
 
 import structlog
 
 from rollbook import events
 from rollbook.errors import Problem
-from rollbook.model.configs import compute_md5
+from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook_common.program.pacing import Pacer
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_common.rollouts.change import StagedChange, find_precedent
@@ -30,22 +29,21 @@ from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs import map_rollout
 from rollbook_operator.configs.core import config_map_parser
-from rollbook_operator.configs.core.competing_config_maps import ConfigOwners
-from rollbook_operator.configs.core.config_map_parser import MAX_REPORTED_PROBLEMS, DesiredConfig, ProblemList
+from rollbook_operator.configs.core.competing_config_maps import ConfigOwners, MapClaims
+from rollbook_operator.configs.core.config_map_parser import (
+    MAX_REPORTED_PROBLEMS,
+    DesiredConfig,
+    MapSummary,
+    ParsedMap,
+    ProblemList,
+)
 from rollbook_operator.configs.staged_rollouts import StagedRollouts
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES, OtherClusterError
-from rollbook_operator.kube_clients.event_recorder import ObjectReference
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_operator.configs.core.competing_config_maps import MapClaims
-    from rollbook_operator.configs.core.config_map_parser import MapSummary, ParsedMap
-    from rollbook_operator.core.resource_kinds import ResourceName
-    from rollbook_operator.kube_clients.event_recorder import EventRecorder
-    from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.registry_client import RegistryClient
+from rollbook_operator.core.resource_kinds import ResourceName
+from rollbook_operator.kube_clients.event_recorder import EventRecorder, ObjectReference
+from rollbook_operator.metrics import OperatorMetrics
+from rollbook_operator.registry_client import RegistryClient
+lazy from rollbook_common.configs.syntax import describe_breakage
 
 log = structlog.get_logger("rollbook.operator")
 
@@ -421,8 +419,6 @@ class ConfigPublisher:
             return None
         precedent = find_precedent(desired.published.md5, await self._registry_client.read_history(key))
         contents = desired.content, previous or b""
-        from rollbook_common.configs.syntax import describe_breakage  # noqa: PLC0415  # slow to import
-
         error = await asyncio.to_thread(describe_breakage, key.data_id, desired.published.type, *contents)
         return StagedChange(*contents, precedent, error)
 

@@ -7,28 +7,22 @@ A pod has recovered only when its sidecar says so. A pod that is merely missing 
 reconnecting, for example because the registry has restarted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
 from rollbook_common.api import config_delivery
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_operator.core.desired_state import PodState
-from rollbook_operator.kube_clients.event_recorder import ObjectReference
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
-    from rollbook_operator.kube_clients.event_recorder import EventRecorder
-    from rollbook_operator.pods.controller import TrackedPod
-    from rollbook_operator.registry_client import RegistryClient
+from rollbook_operator.kube_clients.event_recorder import EventRecorder, ObjectReference
+from rollbook_operator.pods.controller import TrackedPod
+from rollbook_operator.registry_client import RegistryClient
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -5,33 +5,30 @@ gray release. Any operator can therefore continue where another one stopped, and
 failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook.model.config_responses import ROLLOUT_FAILED, ROLLOUT_RUNNING, RolloutStatus
-from rollbook.model.configs import BETA, compute_md5
+from rollbook.model.config_responses import (
+    ROLLOUT_FAILED,
+    ROLLOUT_RUNNING,
+    ConfigClients,
+    GrayVersion,
+    RolloutStatus,
+)
+from rollbook.model.configs import BETA, ConfigKey, compute_md5
 from rollbook_common.api.rollout_updates import MAX_DETAIL_LENGTH, RolloutState, RolloutUpdate
-from rollbook_common.rollouts.change import Precedent
+from rollbook_common.rollouts.change import Precedent, StagedChange
 from rollbook_common.rollouts.driver import Report, RolloutDriver
 from rollbook_common.rollouts.judge import NothingToVerifyError, RolloutError
 from rollbook_common.rollouts.settings import ROLLOUT_STEPS
 from rollbook_operator import retry
+from rollbook_operator.configs.core.config_map_parser import RolloutSettings
 from rollbook_operator.core.config_source_field import parse_source
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
-
-    from rollbook.model.config_responses import ConfigClients, GrayVersion
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.rollouts.change import StagedChange
-    from rollbook_operator.configs.core.config_map_parser import RolloutSettings
-    from rollbook_operator.registry_client import RegistryClient
-
+from rollbook_operator.registry_client import RegistryClient
 
 STEP_STARTED: Final = "ConfigRolloutStep"
 CANCELED: Final = "ConfigRolloutCanceled"

@@ -1,27 +1,22 @@
 """Keeps one rollout running for each ConfigMap that has a staged change, and ends the obsolete ones."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple
 
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook_common.api.rollout_updates import RolloutUpdate
+from rollbook_common.rollouts.change import StagedChange
 from rollbook_common.rollouts.client_failure_rules import is_working
 from rollbook_operator.configs import map_rollout
+from rollbook_operator.configs.core.config_map_parser import MapSummary, RolloutSettings
 from rollbook_operator.configs.map_rollout import MapRollout, RegistryChangedError
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.rollouts.change import StagedChange
-    from rollbook_operator.configs.core.config_map_parser import MapSummary, RolloutSettings
-    from rollbook_operator.registry_client import RegistryClient
+from rollbook_operator.registry_client import RegistryClient
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -1,24 +1,22 @@
 """Reads and watches labeled ConfigMaps, and passes their summaries to the publisher."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from collections.abc import AsyncIterator, Iterable
+from typing import Any, Final, TypedDict
 
 import msgspec
 
-from rollbook_operator.configs.core.config_map_parser import PUBLISH_LABEL, parse_config_map
-from rollbook_operator.core.resource_kinds import resource_name
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
+from rollbook_operator.configs.config_map_sync import ConfigPublisher
+from rollbook_operator.configs.core.config_map_parser import (
+    PUBLISH_LABEL,
+    MapSummary,
+    ParsedMap,
+    parse_config_map,
+)
+from rollbook_operator.core.resource_kinds import ResourceName, resource_name
 from rollbook_operator.kube_clients.object_watch import ObjectWatch
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
-    from rollbook_operator.configs.config_map_sync import ConfigPublisher
-    from rollbook_operator.configs.core.config_map_parser import MapSummary, ParsedMap
-    from rollbook_operator.core.resource_kinds import ResourceName
-    from rollbook_operator.metrics import OperatorMetrics
+from rollbook_operator.metrics import OperatorMetrics
 
 CONFIG_MAPS_PATH: Final = "/api/v1/configmaps"
 

@@ -1,13 +1,9 @@
 """Finds the containers that run a pod's application, as opposed to its exporters and proxies."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 DEFAULT_CONTAINER_ANNOTATION: Final = "kubectl.kubernetes.io/default-container"
 

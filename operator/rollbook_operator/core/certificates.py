@@ -1,20 +1,16 @@
 """Generates a serving certificate with a CA of its own, in the form in which a Secret stores it."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import dataclasses
 import datetime as dt
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping
+from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 CLOCK_SKEW: Final = dt.timedelta(hours=1)
 

@@ -4,8 +4,6 @@ The ``source`` field of such a configuration names its ConfigMap. Only the opera
 source, and the registry rejects writes that omit it, so other clients cannot overwrite the configuration.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from rollbook_common.rollouts.settings import SOURCE_PREFIX as SOURCE_PREFIX  # noqa: PLC0414  # shared with the CLI

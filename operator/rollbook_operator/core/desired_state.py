@@ -4,16 +4,15 @@ The functions here perform no I/O. The pod controller calls them for each pod an
 difference from what it has already registered.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import functools
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from rollbook.model import Entry, identifiers
+from rollbook.model import Entry, EntryRef, identifiers
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX
 from rollbook_common.kubernetes.pods import (
@@ -32,6 +31,7 @@ from rollbook_operator.core.excluded_pods import (
     REASON_NOT_REQUESTED,
     create_exclusion_entries,
 )
+from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
 from rollbook_operator.core.pod_entries import (
     InvalidAnnotationsError,
     choose_pod_address,
@@ -44,13 +44,7 @@ from rollbook_operator.core.pod_entries import (
     with_annotations,
 )
 from rollbook_operator.core.pod_report_builder import is_nacos_pod
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from rollbook.model import EntryRef
-    from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
-    from rollbook_operator.core.resource_kinds import ResourceName
+from rollbook_operator.core.resource_kinds import ResourceName
 
 REGION_KEY: Final = "region"
 

@@ -1,12 +1,8 @@
 """Builds the JSON patches that add environment variables and other list items to a pod."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 
 def append_variables(

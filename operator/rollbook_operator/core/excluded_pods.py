@@ -5,9 +5,8 @@ too. The operator therefore publishes exclusion entries, which carry ``NOT_LISTE
 over the pod's own registration.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 from rollbook.errors import Problem
 from rollbook.model import Entry, check_entry, identifiers
@@ -24,10 +23,6 @@ from rollbook_operator.core.pod_entries import (
     with_annotations,
 )
 from rollbook_operator.core.pod_report_builder import is_nacos_pod
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
 
 # Reasons for excluding a pod from all services. They are stored under NOT_LISTED_KEY and shown to users.
 REASON_NOT_REQUESTED: Final = f'the pod does not have the annotation {pod_annotations.REGISTER}: "true"'

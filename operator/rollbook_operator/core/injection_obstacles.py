@@ -3,14 +3,10 @@
 The webhook skips such pods, and the operator names the obstacle in its Events.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
 
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 MIRROR_ANNOTATION: Final = "kubernetes.io/config.mirror"  # marks static pods
 

@@ -5,13 +5,12 @@ performs no I/O, and it collects all problems instead of stopping at the first, 
 one pass.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import ipaddress
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.model import (
@@ -28,16 +27,11 @@ from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_common.configs import mount_options
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
 from rollbook_common.kubernetes import pod_service_and_ports
-from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX
+from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX, ExtraService
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_operator.core.quantities import requests_within_limits
 from rollbook_operator.core.sidecar_settings import parse_sidecar_settings
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from rollbook_common.kubernetes.extra_services import ExtraService
 
 PREFIX: Final = "rollbook.io/"
 METADATA_PREFIX: Final = "metadata.rollbook.io/"

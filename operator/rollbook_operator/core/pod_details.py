@@ -4,10 +4,9 @@ A pod can begin or cease to fail merely because time passes. Each problem theref
 which it is a failure, and the registry compares that period with its clock.
 """
 
-from __future__ import annotations
-
 import datetime as dt
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import msgspec
 
@@ -32,10 +31,7 @@ from rollbook_operator.core.pod_annotations import parse_annotations
 from rollbook_operator.core.pod_report_builder import read_pod_state
 from rollbook_operator.core.pod_workloads import hash_template, hash_text
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    _Object = Mapping[str, Any]
+type _Object = Mapping[str, Any]
 
 MAX_START_TIME: Final = 600.0
 """Seconds after which a starting pod is considered stuck, like a Deployment's default progress deadline."""

@@ -1,12 +1,11 @@
 """Builds a pod's entries, choosing their address, instance cluster and instance ID."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import ipaddress
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import msgspec
 
@@ -22,9 +21,6 @@ from rollbook_common.kubernetes.pod_namespace import read_namespace_annotation, 
 from rollbook_common.kubernetes.pods import FROM_ZONE_KEY, READY_AT_KEY
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 
 class InvalidAnnotationsError(Exception):

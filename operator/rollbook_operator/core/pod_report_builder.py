@@ -1,13 +1,13 @@
 """Builds the reports for a pod whose application registers itself through a Nacos client."""
 
-from __future__ import annotations
-
 import datetime as dt
 import math
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
 import msgspec
 
+from rollbook.model import Entry
 from rollbook.model.identifiers import DEFAULT_CLUSTER
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
@@ -45,11 +45,6 @@ from rollbook_operator.core.pod_annotations import (
 )
 from rollbook_operator.core.pod_entries import cluster_from_zone
 from rollbook_operator.core.spring_cache_detection import has_short_cache
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from rollbook.model import Entry
 
 RELAY_PORT_VARIABLE: Final = "ROLLBOOK_NACOS_PORT"
 

@@ -1,20 +1,16 @@
 """Identifies a pod's workload and revision, and the tool that deploys the workload."""
 
-from __future__ import annotations
-
 import hashlib
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from rollbook_common.api.timeline import ANNOTATION, LABEL
 from rollbook_common.kubernetes.pod_owners import BUILT_IN_KINDS, find_controller
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    _Object = Mapping[str, Any]
+type _Object = Mapping[str, Any]
 
 _MAX_PARTS: Final = 60
 

@@ -1,15 +1,11 @@
 """Parses and compares Kubernetes resource quantities."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from decimal import Decimal
+from typing import Final
 
 from kubernetes import utils
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from decimal import Decimal
 
 _ACCEPTED_FORM: Final = re.compile(r"\+?[0-9.]+([eE][+-]?[0-9]{1,3}|[KMGTPE]i|[numkMGTPE])?")
 """The library also accepts values that the API server rejects in a resource, such as NaN, -1, and 1K."""

@@ -8,20 +8,14 @@ instances. If the application registers itself, the gate opens after its instanc
 `REGISTRATION_TIME`. If it never registers, a default gate times out, and a requested gate stays closed.
 """
 
-from __future__ import annotations
-
 import enum
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
 from rollbook_operator.core.application_containers import list_application_candidates
 from rollbook_operator.core.env_patch import append_items
-from rollbook_operator.core.pod_annotations import parse_annotations
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_operator.core.pod_annotations import PodConfig
+from rollbook_operator.core.pod_annotations import PodConfig, parse_annotations
 
 REGISTRATION_TIME: Final = 2.0
 """Seconds to keep a gate closed after the first registration, so that Dubbo can register more services."""

@@ -1,7 +1,5 @@
 """The registry's error codes that determine whether the operator retries a write."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rollbook.errors import Problem

@@ -1,12 +1,8 @@
 """The kinds of custom resources, with helpers that identify resources and order them by precedence."""
 
-from __future__ import annotations
-
 import enum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
 
 API_GROUP: Final = "rollbook.io"
 API_VERSION: Final = "v1alpha1"

@@ -8,22 +8,16 @@ as annotated pods. The following rules apply when several sources describe a pod
 - Other annotations on the pod override the corresponding fields of the registration.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
 from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX
 from rollbook_operator.core import pod_annotations
-from rollbook_operator.core.resource_kinds import precedence_key, resource_name
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from rollbook_operator.core.desired_state import DesiredState
-    from rollbook_operator.core.resource_kinds import CustomResource, ResourceName
+from rollbook_operator.core.desired_state import DesiredState
+from rollbook_operator.core.resource_kinds import CustomResource, ResourceName, precedence_key, resource_name
 
 
 class SelectedPod(NamedTuple):

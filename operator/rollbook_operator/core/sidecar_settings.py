@@ -4,18 +4,14 @@ They are validated against the sidecar's own declarations, because a sidecar tha
 would keep its application from starting.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 from rollbook.balance import check_strategy
 from rollbook.errors import Problem, bad_value
 from rollbook_common.settings.declarations import find_closest_name, list_settings
 from rollbook_common.settings.sidecar_tuning import SidecarTuning
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 MAX_SETTINGS_CHARS: Final = 8192
 """The values become environment variables, and a container cannot start if one is too large."""

@@ -3,13 +3,9 @@
 The setting comes either from the application or from the webhook's ``spring_and_dubbo_variables.py``.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
+from typing import Any, Final
 
 _SETTING_NAME: Final = re.compile(r"spring[._]cloud[._]loadbalancer[._]cache[._](ttl|enabled)")
 _SHORT_TTL: Final = re.compile(r"(pt)?[01]s|(1000|\d{1,3})(ms)?")

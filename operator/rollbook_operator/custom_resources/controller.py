@@ -5,23 +5,25 @@ watch events only update the cache and trigger the next round. Changes that were
 outage, including deletions, are picked up by a later round. The resources therefore need no finalizers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import datetime as dt
 import functools
 import time
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import structlog
 
-from rollbook import events
-from rollbook.model.identifiers import format_url_host
-from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, KubeError
-from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook import Client, events
+from rollbook.errors import Problem
+from rollbook.model import EntryRef, Instance
+from rollbook.model.identifiers import ServiceKey, format_url_host
+from rollbook.model.records import ServiceSettings
+from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, KubeApi, KubeError
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
@@ -30,40 +32,27 @@ from rollbook_operator.core.resource_kinds import (
     API_GROUP,
     API_PATH,
     API_VERSION,
+    CustomResource,
     ResourceKind,
+    ResourceName,
     resource_name,
 )
 from rollbook_operator.core.service_registrations import (
     RegistrationCounts,
+    ServiceRegistrations,
     annotations_from_registration,
     count_pods,
     format_selector,
 )
 from rollbook_operator.custom_resources.core import conditions
-from rollbook_operator.custom_resources.core.conditions import HEALTHY
+from rollbook_operator.custom_resources.core.conditions import HEALTHY, ResourceCondition
 from rollbook_operator.custom_resources.record_sync import RecordReconciler
 from rollbook_operator.custom_resources.saved_splits import SavedSplits
-from rollbook_operator.kube_clients.event_recorder import ObjectReference
+from rollbook_operator.kube_clients.event_recorder import EventRecorder, ObjectReference
 from rollbook_operator.kube_clients.object_watch import strip_metadata
-from rollbook_operator.pods.controller import resource_version
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from rollbook import Client
-    from rollbook.errors import Problem
-    from rollbook.model import EntryRef, Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import ServiceSettings
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
-    from rollbook_operator.core.resource_kinds import CustomResource, ResourceName
-    from rollbook_operator.core.service_registrations import ServiceRegistrations
-    from rollbook_operator.custom_resources.core.conditions import ResourceCondition
-    from rollbook_operator.kube_clients.event_recorder import EventRecorder
-    from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.pods.controller import PodController
-    from rollbook_operator.registry_client import RegistryClient
+from rollbook_operator.metrics import OperatorMetrics
+from rollbook_operator.pods.controller import PodController, resource_version
+from rollbook_operator.registry_client import RegistryClient
 
 log = structlog.get_logger("rollbook.operator")
 

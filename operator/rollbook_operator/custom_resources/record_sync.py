@@ -8,43 +8,35 @@ The registry's records are cached between rounds, and so are rejected writes. A 
 when the desired record changes or the cache is refreshed.
 """
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import structlog
 
 from rollbook.errors import Problem
-from rollbook.model.records import RESOURCE_METADATA_KEY
-from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import RESOURCE_METADATA_KEY, PersistentInstance, ServiceSettings
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES
 from rollbook_operator.core.resource_kinds import (
+    CustomResource,
+    ResourceGeneration,
     ResourceKind,
     ResourceName,
     resource_generation,
     resource_name,
 )
 from rollbook_operator.custom_resources.core import conditions, specs
-from rollbook_operator.custom_resources.core.conditions import RecordOwner
+from rollbook_operator.custom_resources.core.conditions import RecordOwner, ResourceCondition
 from rollbook_operator.custom_resources.core.record_ownership import (
     ResourceClaims,
     claim_external_instance,
     resolve_claims,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-
-    from rollbook.model import EntryRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import PersistentInstance, ServiceSettings
-    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
-    from rollbook_operator.core.resource_kinds import CustomResource, ResourceGeneration
-    from rollbook_operator.custom_resources.core.conditions import ResourceCondition
-    from rollbook_operator.registry_client import RegistryClient
-
+from rollbook_operator.registry_client import RegistryClient
 
 log = structlog.get_logger("rollbook.operator")
 

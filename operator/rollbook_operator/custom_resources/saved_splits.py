@@ -1,24 +1,16 @@
 """Maintains the ConfigMap from which a registry that has lost its data reads the traffic splits."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgspec
 import structlog
 
 from rollbook.errors import Problem
-from rollbook.model.records import RESOURCE_METADATA_KEY
-from rollbook_common.kubernetes.kubernetes_api import MERGE_PATCH
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import RESOURCE_METADATA_KEY, ServiceSettings
+from rollbook_common.kubernetes.kubernetes_api import MERGE_PATCH, KubeApi
 from rollbook_common.kubernetes.saved_splits import SPLITS_KEY, decode_splits, encode_splits
 from rollbook_operator import retry
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import ServiceSettings
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.core.resource_kinds import ResourceName
-    from rollbook_operator.custom_resources.record_sync import RecordReconciler
+from rollbook_operator.core.resource_kinds import ResourceName
+from rollbook_operator.custom_resources.record_sync import RecordReconciler
 
 log = structlog.get_logger("rollbook.operator")
 

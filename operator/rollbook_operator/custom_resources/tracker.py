@@ -9,26 +9,25 @@ The CRDs are optional and can be installed or removed while the operator is runn
 kind is a state to report to the controller, and the tracker keeps polling for that kind.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from rollbook_common.kubernetes.kubernetes_api import WATCH_TIMEOUT, KubeError
+from rollbook_common.kubernetes.kubernetes_api import WATCH_TIMEOUT, KubeApi, KubeError
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
-from rollbook_operator.core.resource_kinds import API_PATH, resource_name
+from rollbook_operator.core.resource_kinds import (
+    API_PATH,
+    CustomResource,
+    ResourceKind,
+    ResourceName,
+    resource_name,
+)
+from rollbook_operator.custom_resources.controller import ResourceController
 from rollbook_operator.kube_clients.object_watch import report_watch_error, strip_metadata
+from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.controller import is_older_version, resource_version
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.core.resource_kinds import CustomResource, ResourceKind, ResourceName
-    from rollbook_operator.custom_resources.controller import ResourceController
-    from rollbook_operator.metrics import OperatorMetrics
 
 MISSING_KIND_DELAY: Final = 10.0
 """Seconds between retries when a kind's CRD is not installed or RBAC denies access to it."""

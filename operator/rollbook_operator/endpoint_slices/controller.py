@@ -5,26 +5,29 @@ unreachable or in its initial sync, its list is outdated or incomplete. The cont
 with what the operator knows about pods, and removes no other endpoint merely because it is missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
 import math
 import secrets
 import time
+from collections.abc import Callable, Collection
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from rollbook import events
 from rollbook.backoff import compute_backoff
-from rollbook_common.kubernetes.kubernetes_api import WATCH_READ_TIMEOUT, KubeError
+from rollbook.client import Client
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import ServiceSettings
+from rollbook_common.kubernetes.kubernetes_api import WATCH_READ_TIMEOUT, KubeApi, KubeError
 from rollbook_operator import retry
 from rollbook_operator.core.resource_kinds import ResourceName, resource_name
 from rollbook_operator.endpoint_slices.core import leftovers, planner, transitions
-from rollbook_operator.endpoint_slices.core.endpoints import EndpointBuilder
+from rollbook_operator.endpoint_slices.core.endpoints import DesiredEndpoints, EndpointBuilder
+from rollbook_operator.endpoint_slices.core.planner import Json, PublishedEndpoint, SliceWrite
 from rollbook_operator.endpoint_slices.core.pod_index import PodIndex
 from rollbook_operator.endpoint_slices.core.service_annotations import (
     ExposedService,
@@ -32,21 +35,10 @@ from rollbook_operator.endpoint_slices.core.service_annotations import (
     parse_service,
 )
 from rollbook_operator.endpoint_slices.watch import StateWatch
-from rollbook_operator.kube_clients.event_recorder import ObjectReference
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from rollbook.client import Client
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import ServiceSettings
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.endpoint_slices.core.endpoints import DesiredEndpoints
-    from rollbook_operator.endpoint_slices.core.planner import Json, PublishedEndpoint, SliceWrite
-    from rollbook_operator.kube_clients.event_recorder import EventRecorder
-    from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.pods.controller import RegistryChanges
-    from rollbook_operator.settings import OperatorSettings
+from rollbook_operator.kube_clients.event_recorder import EventRecorder, ObjectReference
+from rollbook_operator.metrics import OperatorMetrics
+from rollbook_operator.pods.controller import RegistryChanges
+from rollbook_operator.settings import OperatorSettings
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -1,18 +1,13 @@
 """A watch that reports each object's current state, and detects missed deletions when it relists."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Callable, Collection
+from typing import Any
 
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator.core.resource_kinds import ResourceName, resource_name
 from rollbook_operator.kube_clients.object_watch import ObjectWatch
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Collection
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.metrics import OperatorMetrics
+from rollbook_operator.metrics import OperatorMetrics
 
 
 class StateWatch(ObjectWatch):

@@ -9,18 +9,14 @@ Rollbook's CRDs are optional, and kopf's documented API falls short of that in t
   starts the missing watch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from collections.abc import AsyncIterator, Collection, Mapping
+from typing import Any, Final, Protocol, cast
 
 import kopf
 from kopf._cogs.clients import watching
 from kopf._cogs.structs.references import Insights
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection, Mapping
 
 
 class WatchListener(Protocol):

@@ -4,31 +4,22 @@ An unexpected error in the pod watch is fatal: the operator exits, and Kubernete
 the custom resources and their CRDs are optional, so their errors are reported and retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping
+from typing import Final
 
 import aiohttp
 import kopf
 import structlog
+from yarl import URL
 
-from rollbook_common.kubernetes.kubernetes_api import raise_kube_error
+from rollbook_common.kubernetes.kubernetes_api import KubeApi, raise_kube_error
 from rollbook_operator import retry
-from rollbook_operator.core.resource_kinds import API_GROUP, API_VERSION
-from rollbook_operator.kopf_runtime.internals import KopfInternals
+from rollbook_operator.core.resource_kinds import API_GROUP, API_VERSION, ResourceKind
+from rollbook_operator.kopf_runtime.internals import KopfInternals, WatchListener
 from rollbook_operator.kube_clients.object_watch import WATCH_PAUSE
 from rollbook_operator.pods.pod_and_node_reader import PODS_PATH
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from yarl import URL
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.core.resource_kinds import ResourceKind
-    from rollbook_operator.kopf_runtime.internals import WatchListener
 
 log = structlog.get_logger("rollbook.operator")
 

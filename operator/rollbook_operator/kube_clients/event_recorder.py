@@ -4,21 +4,17 @@ Events are queued and posted in the background, so a slow API server never delay
 best effort: an Event is dropped if the queue is full or if posting it fails repeatedly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import logging
 import secrets
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import structlog
 
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator import retry
-
-if TYPE_CHECKING:
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 log = structlog.get_logger("rollbook.operator")
 

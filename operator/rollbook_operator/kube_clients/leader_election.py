@@ -11,24 +11,18 @@ The leader election in the ``kubernetes`` package is unsuitable because it has n
 Lease, and stops a leader that cannot renew it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import time
+from collections.abc import Callable, Coroutine, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 
-from rollbook_common.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 from rollbook_operator import retry
 from rollbook_operator.kube_clients.event_recorder import ObjectReference
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 log = structlog.get_logger("rollbook.operator")
 

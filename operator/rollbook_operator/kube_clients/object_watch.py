@@ -15,22 +15,16 @@ watches, including kopf's, therefore ask the API server to close them after ``WA
 abandoned after ``WATCH_READ_TIMEOUT`` without data.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator, Iterable, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 
-from rollbook_common.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 from rollbook_operator import retry
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Mapping
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.metrics import OperatorMetrics
+lazy from rollbook_operator.metrics import OperatorMetrics
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -8,56 +8,48 @@ watched label. The controller therefore looks the pod up, and fences it only if 
 it no longer exists or that its name belongs to a different pod.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 import structlog
 
 from rollbook import events
-from rollbook.model import check_local_entry
+from rollbook.errors import Problem
+from rollbook.model import Entry, EntryRef, check_local_entry
 from rollbook.protocol import GonePod, PodHealth
 from rollbook_common.kubernetes.debug_pods import has_no_owner_or_labels
-from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_namespace import choose_pod_namespace
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, has_lost_readiness
 from rollbook_common.program.pacing import Pacer
 from rollbook_operator import retry
 from rollbook_operator.core import desired_state, pod_annotations
-from rollbook_operator.core.desired_state import PodState, diff_entries
+from rollbook_operator.core.desired_state import DesiredState, PodState, diff_entries
 from rollbook_operator.core.excluded_pods import explain_incomplete_exclusion
 from rollbook_operator.core.pod_annotations import list_webhook_warnings
 from rollbook_operator.core.pod_details import MAX_START_TIME
 from rollbook_operator.core.pod_entries import pin_namespace, sidecar_services
 from rollbook_operator.core.pod_report_builder import read_timestamp
+from rollbook_operator.core.service_registrations import SelectedPod, Selection, ServiceRegistrations
 from rollbook_operator.kube_clients.event_recorder import (
     BAD_ANNOTATION,
     BAD_REGISTRATION,
     REGISTRATION_REFUSED,
+    EventRecorder,
     ObjectReference,
 )
+from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.health_reporter import HealthReporter
 from rollbook_operator.pods.missing_configs import explain_missing_configs
 from rollbook_operator.pods.missing_sidecar import explain_missing_sidecar
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping
-
-    from rollbook.errors import Problem
-    from rollbook.model import Entry, EntryRef
-    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
-    from rollbook_operator.core.desired_state import DesiredState
-    from rollbook_operator.core.service_registrations import SelectedPod, Selection, ServiceRegistrations
-    from rollbook_operator.kube_clients.event_recorder import EventRecorder
-    from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.pods.pod_and_node_reader import ClusterReader
-    from rollbook_operator.pods.pod_reporter import NacosPodReporter
-    from rollbook_operator.pods.readiness_gates import ReadinessGates
+from rollbook_operator.pods.pod_and_node_reader import ClusterReader
+from rollbook_operator.pods.pod_reporter import NacosPodReporter
+from rollbook_operator.pods.readiness_gates import ReadinessGates
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -1,27 +1,22 @@
 """Reports the health of pods, together with the tool that deploys their workload."""
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Callable, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 import structlog
 
+from rollbook.protocol import PodHealth
 from rollbook_common.api.failures import UNKNOWN_MANAGER
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_operator import retry
 from rollbook_operator.core.pod_details import read_pod_health
 from rollbook_operator.core.pod_workloads import Manager, find_manager, make_workload_path
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from rollbook.protocol import PodHealth
-    from rollbook_operator.pods.pod_and_node_reader import ClusterReader
+from rollbook_operator.pods.pod_and_node_reader import ClusterReader
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -3,19 +3,20 @@
 The pod's annotations are compared with its spec, because the webhook may never have seen the pod.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 from rollbook_common.kubernetes.config_mounts import NOT_INJECTED, find_missing_configs
 from rollbook_operator.core.injection_obstacles import find_obstacle
-from rollbook_operator.core.pod_annotations import CONFIGS, INJECT, MANAGED_LABEL, NO_CONFIGS, NO_SIDECAR
+from rollbook_operator.core.pod_annotations import (
+    CONFIGS,
+    INJECT,
+    MANAGED_LABEL,
+    NO_CONFIGS,
+    NO_SIDECAR,
+    AnnotationProblem,
+)
 from rollbook_operator.pods.missing_sidecar import WEBHOOK_BYPASSED
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from rollbook_operator.core.pod_annotations import AnnotationProblem
 
 
 def explain_missing_configs(pod: Mapping[str, Any], problems: Iterable[AnnotationProblem]) -> str:

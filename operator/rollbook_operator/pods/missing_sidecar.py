@@ -3,16 +3,12 @@
 The pod's annotations are compared with its spec, because the webhook may never have seen the pod.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook_common.kubernetes.pods import is_active
 from rollbook_operator.core.injection_obstacles import find_obstacle, find_sidecar
 from rollbook_operator.core.pod_annotations import INJECT, MANAGED_LABEL, NO_SIDECAR, parse_annotations
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 WEBHOOK_BYPASSED: Final = (
     "the webhook did not inject a sidecar. It was unavailable, disabled, or failed (check its logs), it does "

@@ -1,18 +1,12 @@
 """Reads pods and nodes from the API server, and caches each node's zone and region."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from rollbook_common.kubernetes.kubernetes_api import ACCEPT_METADATA, KubeError
+from rollbook_common.kubernetes.kubernetes_api import ACCEPT_METADATA, KubeApi, KubeError
 from rollbook_operator.core.pod_annotations import MANAGED_LABEL
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 PODS_PATH: Final = "/api/v1/pods"
 NODES_PATH: Final = "/api/v1/nodes"

@@ -1,17 +1,17 @@
 """Reports the state of pods whose applications register themselves, and opens their readiness gates."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 import msgspec
 import structlog
 
 from rollbook import events
+from rollbook.client import Client
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, check_local_entry
 from rollbook_common.kubernetes.pod_report_format import (
@@ -34,13 +34,8 @@ from rollbook_operator.core.pod_report_builder import (
 )
 from rollbook_operator.core.readiness_gate_rules import GateAction, choose_gate_action, has_default_gate
 from rollbook_operator.kube_clients.event_recorder import REGISTRATION_REFUSED, EventRecorder
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from rollbook.client import Client
-    from rollbook_operator.pods.readiness_gates import ReadinessGates
-    from rollbook_operator.registry_client import RegistryClient
+from rollbook_operator.pods.readiness_gates import ReadinessGates
+from rollbook_operator.registry_client import RegistryClient
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -6,21 +6,16 @@ pod's, or the pod and the registry would wait for each other. ``core/readiness_g
 pods have the gate, and when it opens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import structlog
 
-from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH
+from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeApi
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
 from rollbook_operator import retry
-
-if TYPE_CHECKING:
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.metrics import OperatorMetrics
+from rollbook_operator.metrics import OperatorMetrics
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -10,25 +10,24 @@ registered reconciles several times before it tells the registry that its list i
 registry keeps the predecessor's instances as unconfirmed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import structlog
 
 from rollbook_operator import retry
-from rollbook_operator.pods.pod_and_node_reader import MANAGED_SELECTOR, PODS_PATH, UNMANAGED_SELECTOR
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_operator.core.service_registrations import ServiceRegistrations
-    from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.pods.controller import PodController
-    from rollbook_operator.pods.pod_and_node_reader import ClusterReader
+from rollbook_operator.core.service_registrations import ServiceRegistrations
+from rollbook_operator.metrics import OperatorMetrics
+from rollbook_operator.pods.controller import PodController
+from rollbook_operator.pods.pod_and_node_reader import (
+    MANAGED_SELECTOR,
+    PODS_PATH,
+    UNMANAGED_SELECTOR,
+    ClusterReader,
+)
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -3,23 +3,17 @@
 Such a pod receives no traffic through Rollbook, but it would otherwise look healthy in Kubernetes.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook_operator.kube_clients.event_recorder import NO_HEARTBEAT
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_operator.kube_clients.event_recorder import EventRecorder
-    from rollbook_operator.pods.controller import TrackedPod
-    from rollbook_operator.registry_client import RegistryClient
+from rollbook_operator.kube_clients.event_recorder import NO_HEARTBEAT, EventRecorder
+from rollbook_operator.pods.controller import TrackedPod
+from rollbook_operator.registry_client import RegistryClient
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -4,19 +4,14 @@ The webhook adds the label when a pod is created, so it is missing from pods tha
 annotated later. This watch covers most pods in the cluster, so it requests only their metadata.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Mapping
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator.kube_clients.object_watch import ObjectWatch
+from rollbook_operator.metrics import OperatorMetrics
+from rollbook_operator.pods.controller import PodController
 from rollbook_operator.pods.pod_and_node_reader import PODS_PATH, UNMANAGED_SELECTOR
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.pods.controller import PodController
 
 
 class UnmanagedPodWatch(ObjectWatch):

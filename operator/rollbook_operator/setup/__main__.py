@@ -1,7 +1,5 @@
 """Entry point of the chart's setup Job. Its output is plain text, because Helm shows it to the user."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

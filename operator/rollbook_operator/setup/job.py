@@ -1,24 +1,18 @@
 """Reads the cluster, runs the checks, and prepares the release if they pass."""
 
-from __future__ import annotations
-
 import base64
 import datetime as dt
 import secrets
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from rollbook_common.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 from rollbook_common.kubernetes.namespace_users import NamespaceUser, list_namespace_users
 from rollbook_operator.core.certificates import issue_certificate
-from rollbook_operator.setup.core.release import Cluster, Obstacle, Registry, read_other_values
+from rollbook_operator.setup.core.release import Cluster, Obstacle, Plan, Registry, read_other_values
 from rollbook_operator.setup.core.report import describe_obstacles, find_obstacles
 from rollbook_operator.setup.core.storage_checks import needs_export, needs_new_stateful_set
 from rollbook_operator.setup.pod_exec import read_command_output
-
-if TYPE_CHECKING:
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.setup.core.release import Plan
 
 CERTIFICATE_LIFETIME: Final = dt.timedelta(days=11 * 365)
 """Long enough that the warnings about its expiry begin only after ten years."""

@@ -1,15 +1,10 @@
 """Runs a command in a pod, like ``kubectl exec``."""
 
-from __future__ import annotations
-
 import json
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from rollbook_common.kubernetes.kubernetes_api import KubeError
-
-if TYPE_CHECKING:
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
+from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 
 # The first byte of each message selects its channel.
 _STDOUT, _STDERR, _STATUS = 1, 2, 3

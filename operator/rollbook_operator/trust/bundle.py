@@ -9,13 +9,12 @@ The Secret is watched rather than mounted. A mount can lag by more than a minute
 restarts serves the new certificate immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import structlog
@@ -23,18 +22,13 @@ import structlog
 from rollbook.net.registry_address import parse_session_url
 from rollbook.net.tls_context import make_verifying_context
 from rollbook_common.kubernetes import trusted_cas
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_common.net import tls
 from rollbook_operator import retry
 from rollbook_operator.kube_clients.object_watch import ObjectWatch
-from rollbook_operator.settings import read_pod_namespace
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.settings import OperatorSettings
-    from rollbook_operator.trust.delivery import BundleDelivery
+from rollbook_operator.metrics import OperatorMetrics
+from rollbook_operator.settings import OperatorSettings, read_pod_namespace
+from rollbook_operator.trust.delivery import BundleDelivery
 
 log = structlog.get_logger("rollbook.operator")
 

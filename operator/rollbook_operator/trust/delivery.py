@@ -6,24 +6,18 @@ cannot change what a pod runs. The operator never adds CAs from a pod's annotati
 cannot influence what another pod trusts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import structlog
 
-from rollbook_common.kubernetes.kubernetes_api import ACCEPT_METADATA, MERGE_PATCH
+from rollbook_common.kubernetes.kubernetes_api import ACCEPT_METADATA, MERGE_PATCH, KubeApi
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, SOURCE_ANNOTATION
 from rollbook_operator import retry
+from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.pod_and_node_reader import PODS_PATH
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.metrics import OperatorMetrics
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -4,12 +4,11 @@ Every well-formed review is allowed, so that a fault in the webhook cannot preve
 Problems are returned as admission warnings instead.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 import msgspec
 import structlog
@@ -21,15 +20,15 @@ from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_operator.webhook.core import sidecar_resources
 from rollbook_operator.webhook.core.backup_claim import review_claim_update
-from rollbook_operator.webhook.core.injection import Injection, inject_sidecar, record_notes
+from rollbook_operator.webhook.core.injection import (
+    InjectedSidecarSettings,
+    Injection,
+    inject_sidecar,
+    record_notes,
+)
 from rollbook_operator.webhook.core.nested_mounts import MountConflictError
+from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 from rollbook_operator.webhook.custom_dns import LOOKUP_TIMEOUT, add_host_aliases
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from rollbook_operator.webhook.core.injection import InjectedSidecarSettings
-    from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 
 log = structlog.get_logger("rollbook.webhook")
 

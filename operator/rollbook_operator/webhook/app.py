@@ -1,27 +1,21 @@
 """Runs the webhook's HTTPS server, health endpoints, and certificate rotation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime as dt
 import secrets
 import signal
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import structlog
 
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_common.program import health_server
 from rollbook_operator.settings import read_pod_namespace
 from rollbook_operator.webhook import admission_review, certificate_rules
 from rollbook_operator.webhook.certificate_manager import CertificateManager
 from rollbook_operator.webhook.quota_watch import NamespacePolicies
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.webhook.settings import WebhookSettings
+from rollbook_operator.webhook.settings import WebhookSettings
 
 log = structlog.get_logger("rollbook.webhook")
 

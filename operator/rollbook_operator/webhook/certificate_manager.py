@@ -7,29 +7,23 @@ webhook.
 With ``--certificate provided``, an external tool such as cert-manager writes the Secret instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
+import datetime as dt
 import os
 import ssl
 import tempfile
+from collections.abc import Callable, Iterator
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 
-from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
+from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeApi, KubeError
 from rollbook_common.net.tls import read_validity_period
 from rollbook_operator import retry
 from rollbook_operator.core.certificates import CertificateBundle
 from rollbook_operator.webhook import certificate_rules
-
-if TYPE_CHECKING:
-    import datetime as dt
-    from collections.abc import Callable, Iterator
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 log = structlog.get_logger("rollbook.webhook")
 

@@ -4,22 +4,18 @@ Each renewal creates a new CA. The previous CA remains trusted until it expires,
 to the new certificate one at a time.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import dataclasses
 import datetime as dt
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 
 from rollbook_operator.core.certificates import CertificateBundle, issue_certificate
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 CERTIFICATE_LIFETIME: Final = dt.timedelta(days=365)
 RENEW_AFTER_SHARE: Final = 2 / 3

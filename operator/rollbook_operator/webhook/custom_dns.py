@@ -5,19 +5,14 @@ webhook resolves the name and adds it to ``hostAliases``. It does not pass the I
 directly, because TLS verification requires the name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
 
 from rollbook.net.dns import lookup_host
+from rollbook_operator.webhook.core.injection import Injection
 from rollbook_operator.webhook.core.startup_order import list_registry_hosts
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from rollbook_operator.webhook.core.injection import Injection
 
 EXTERNAL_DNS_POLICIES: Final = frozenset({"None", "Default"})
 

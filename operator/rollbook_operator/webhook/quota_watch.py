@@ -4,22 +4,17 @@ Admission reviews never wait for this cache. Until it is populated, the webhook 
 requires from the pod's own containers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import Any
 
 import structlog
 
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator import retry
 from rollbook_operator.kube_clients.object_watch import ObjectWatch, strip_metadata
 from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 log = structlog.get_logger("rollbook.webhook")
 

@@ -1,11 +1,10 @@
 """The webhook's settings."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
-from pathlib import Path  # noqa: TC003  # the settings parser evaluates type annotations at runtime
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 from rollbook.errors import Problem, bad_value, missing_value
 from rollbook.model.identifiers import MAX_PORT
@@ -24,9 +23,6 @@ from rollbook_operator.webhook.core.injection import InjectedSidecarSettings
 from rollbook_operator.webhook.core.sidecar_resources import (
     RESOURCE_NAMES,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

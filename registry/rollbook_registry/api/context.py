@@ -1,17 +1,12 @@
 """The shared dependencies that every API uses to handle requests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
+from rollbook_registry.api.metrics import ApiMetrics
+from rollbook_registry.api.settings import ApiSettings
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.runtime.availability import Availability
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.metrics import ApiMetrics
-    from rollbook_registry.api.settings import ApiSettings
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.discovery.registry import Registry
 
 
 @dataclass(kw_only=True, eq=False)

@@ -5,16 +5,11 @@ and a single call that cannot be interrupted. The check only counts punctuation,
 that are much faster than a decoder.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.errors import Problem
 from rollbook.model.limits import METADATA_LIMIT
-from rollbook_common.program.pausable_computations import BYTES_PER_STEP
-
-if TYPE_CHECKING:
-    from rollbook_common.program.pausable_computations import Steps
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP, Steps
 
 MAX_JSON_VALUES: Final = 50_000
 """The default limit on the number of values in a document."""

@@ -1,7 +1,5 @@
 """Prometheus metrics for the requests that the APIs handle."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Settings for the Nacos APIs, including UDP pushes to Nacos 1.x clients."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from functools import cached_property

@@ -4,8 +4,6 @@
 quoted-printable ones only in their first character, and ``binascii`` decodes those in milliseconds.
 """
 
-from __future__ import annotations
-
 import binascii
 from typing import Final
 

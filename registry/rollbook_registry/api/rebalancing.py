@@ -6,33 +6,28 @@ holds up the drains of its services. Subscribers have no ID that survives a reco
 lasts until as many clients have arrived as were moved, and they have had time to subscribe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Callable, Hashable
+from typing import Final, Protocol
 
 import structlog
 
 from rollbook.errors import Problem
 from rollbook.model.configs import BETA
 from rollbook_common.program.pacing import paced
+from rollbook_registry.api.sessions.connections import SessionConnection, SessionServer
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.listener import ConfigListener
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.discovery.subscriptions.version_barriers import BarrierHold
 from rollbook_registry.replication.core.client_balance import ClientBalance
 from rollbook_registry.replication.core.messages import LoadReport
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
-
-    from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
-    from rollbook_registry.api.nacos.grpc.stream import NacosStream
-    from rollbook_registry.api.sessions.connections import SessionConnection, SessionServer
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.listener import ConfigListener
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.discovery.subscriptions.version_barriers import BarrierHold
-    from rollbook_registry.replication.replicator import Replication
-    from rollbook_registry.runtime.availability import Availability
-    from rollbook_registry.storage.core.interface import RecordStore
+from rollbook_registry.runtime.availability import Availability
+from rollbook_registry.storage.core.interface import RecordStore
+lazy from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
+lazy from rollbook_registry.api.nacos.grpc.stream import NacosStream
+lazy from rollbook_registry.replication.replicator import Replication
 
 log = structlog.get_logger("rollbook.cluster")
 

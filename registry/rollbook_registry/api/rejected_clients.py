@@ -11,21 +11,16 @@ namespace quotas deny.
 When you add a limit, build its error with `rollbook.errors.over_limit` and add an entry to `SETTINGS`.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 import msgspec
 import structlog
 
+from rollbook.errors import Problem
 from rollbook.phrases import gettext_noop
 from rollbook_common.api.rejections import PROBE_SERVICE, Rejection
 from rollbook_common.program.log_throttle import LogThrottle
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rollbook.errors import Problem
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -1,7 +1,5 @@
 """Settings for sessions and requests, combined with the other settings that the APIs apply or report."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from rollbook_common.settings.declarations import setting

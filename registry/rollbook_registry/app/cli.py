@@ -5,8 +5,6 @@ garbage collector tuning. Keeping them out of :class:`RegistryServer` lets the s
 process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -14,10 +12,12 @@ import os
 import signal
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import click
 import structlog
+lazy import uvloop  # unavailable on Windows
 
 from rollbook import __version__
 from rollbook.errors import Problem
@@ -30,9 +30,8 @@ from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 from rollbook_registry.runtime.garbage_collection import GarbageCollector
 from rollbook_registry.runtime.heap_trimming import HeapTrimmer
 from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+lazy from rollbook_registry.app import file_checks
+lazy from rollbook_registry.notifications import sender
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -174,16 +173,12 @@ OPTION_GROUPS: Final = (
 
 
 def _check_files(settings: RegistrySettings) -> None:
-    from rollbook_registry.app import file_checks  # noqa: PLC0415  # not needed by a running registry
-
     # By default, the readers would log to standard output, where --print-config writes its TOML.
     logs.configure_logging("error", settings.log_format)
     file_checks.check_files(settings)
 
 
 def _test_notifications(settings: RegistrySettings) -> None:
-    from rollbook_registry.notifications import sender  # noqa: PLC0415  # optional feature
-
     try:
         receiver = settings.read_notification_receiver()
     except Problem as problem:
@@ -235,8 +230,6 @@ def serve(settings: RegistrySettings, make_server: Callable[..., RegistryServer]
         if sys.platform == "win32":
             status = asyncio.run(run_registry(settings, make_server))
         else:
-            import uvloop  # noqa: PLC0415  # uvloop is not available on Windows
-
             status = uvloop.run(run_registry(settings, make_server))
     except Problem as problem:
         log.error("cannot_start", error=problem.detail)  # noqa: TRY400  # a traceback would not help

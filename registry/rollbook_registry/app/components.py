@@ -1,11 +1,8 @@
 """Constructs the components of a registry that do not depend on its saved state."""
 
-from __future__ import annotations
-
 import random
 import secrets
 import time
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -14,8 +11,10 @@ from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.api.nacos.client_problems import find_client_problems
+from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.serving.long_polls import LongPolls
 from rollbook_registry.api.sessions.connections import SessionServer
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.auth.logins import LoginService
@@ -50,13 +49,10 @@ from rollbook_registry.storage.volume_detection import is_on_empty_dir
 from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 from rollbook_registry.transport.metrics import TransportMetrics
 from rollbook_registry.transport.tls import ServerCertificateFiles
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.backups.monitor import BackupMonitor
-    from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
-    from rollbook_registry.notifications.sender import Notifier
+lazy from rollbook_registry.backups.monitor import BackupMonitor, RemoteBackupMonitor
+lazy from rollbook_registry.backups.schedule import BackupSchedule
+lazy from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
+lazy from rollbook_registry.notifications.sender import Notifier
 
 
 class RegistryComponents:
@@ -278,13 +274,9 @@ class RegistryComponents:
 
 def _make_backup_monitor(settings: RegistrySettings) -> BackupMonitor | None:
     if settings.backup_dir is not None:
-        from rollbook_registry.backups.schedule import BackupSchedule  # noqa: PLC0415  # optional feature
-
         return BackupSchedule(
             settings.backup_dir, settings, interval=settings.backup_interval, keep=settings.backup_keep
         )
     if settings.backup_status_url:
-        from rollbook_registry.backups.monitor import RemoteBackupMonitor  # noqa: PLC0415  # optional feature
-
         return RemoteBackupMonitor(settings.backup_status_url, settings.backup_interval)
     return None

@@ -1,15 +1,14 @@
 """Keeps a registry out of service while its store is not the one that this installation has been using."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.program.waiting import wait_for_event
+from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.storage.core.interface import StoreState
 from rollbook_registry.storage.store_identity import (
@@ -20,9 +19,6 @@ from rollbook_registry.storage.store_identity import (
     read_directory_evidence,
     write_directory_evidence,
 )
-
-if TYPE_CHECKING:
-    from rollbook_registry.app.components import RegistryComponents
 
 log = structlog.get_logger("rollbook.registry")
 

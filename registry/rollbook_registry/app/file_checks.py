@@ -1,21 +1,14 @@
 """Reads the registry's files for ``--check-config``, with the same code that reads them at startup."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook.errors import Problem, bad_value
 from rollbook_common.net.tls import make_tls_context_factory
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.first_administrator import check_password_file
 from rollbook_registry.replication.core.peer_handshake import read_peer_secrets
 from rollbook_registry.storage.core.interface import StoreOpenError
 from rollbook_registry.storage.encrypted_store import read_keys_file
-from rollbook_registry.storage.etcd.core.connection_settings import EtcdTlsContext
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess, EtcdTlsContext
 from rollbook_registry.transport.tls import ServerCertificateFiles
-
-if TYPE_CHECKING:
-    from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
 
 
 def check_files(settings: RegistrySettings) -> None:

@@ -1,12 +1,8 @@
 """Detects the Nacos environment variables that enable authentication."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
+from typing import Final
 
 # Nacos 3 has separate switches for its clients, its admin API, and its console. Rollbook has only one.
 LOGIN_VARIABLES: Final = (

@@ -4,23 +4,18 @@
 to service as soon as the problem is solved.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.runtime.availability import OutOfService
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
-    from rollbook_registry.app.components import RegistryComponents
-    from rollbook_registry.replication.core.store_lag import StoreLag
-    from rollbook_registry.storage.core.interface import StorePosition
+from rollbook_registry.storage.core.interface import StorePosition
+lazy from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
+lazy from rollbook_registry.replication.core.store_lag import StoreLag
 
 log = structlog.get_logger("rollbook.cluster")
 

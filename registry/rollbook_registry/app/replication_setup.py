@@ -1,25 +1,19 @@
 """Creates the replicator and its peer connections from the registry's settings."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
+from aiohttp import web
+
+from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.app.out_of_service import read_position
+from rollbook_registry.discovery.snapshots.save_and_load import LoadedState
 from rollbook_registry.replication.core.bootstrap import SavedReplicaState
 from rollbook_registry.replication.peer_connections import PeerConnections, PeerTlsConfig
 from rollbook_registry.replication.replicator import Replication
 from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.tls import get_served_fingerprint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from aiohttp import web
-
-    from rollbook_registry.app.components import RegistryComponents
-    from rollbook_registry.discovery.snapshots.save_and_load import LoadedState
 
 
 def make_replication(

@@ -1,10 +1,9 @@
 """Connects the handlers of the native API and the console to the registry's components."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from aiohttp import web
 
 from rollbook_registry.api.declarations.openapi import add_openapi_route
+from rollbook_registry.api.declarations.route_types import Route
 from rollbook_registry.api.http.accounts.roles import RolesApi
 from rollbook_registry.api.http.accounts.user_sessions import UserSessionsApi
 from rollbook_registry.api.http.accounts.users import UsersApi
@@ -31,16 +30,11 @@ from rollbook_registry.api.http.services.quota_check import QuotaCheckApi
 from rollbook_registry.api.http.timeline import TimelineApi
 from rollbook_registry.api.serving.middleware import ERROR_ENCODERS_KEY
 from rollbook_registry.api.serving.service_access import protect_routes
+from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.lazy_loading import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
 from rollbook_registry.incidents.timeline import TimelineReader
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.api.declarations.route_types import Route
-    from rollbook_registry.app.components import RegistryComponents
-    from rollbook_registry.replication.replicator import Replication
+lazy from rollbook_registry.replication.replicator import Replication
 
 
 def make_api_routes(parts: RegistryComponents, replication: Replication | None) -> list[Route]:

@@ -1,16 +1,17 @@
 """Starts and stops a registry: loads its saved state, runs its background tasks, and opens its ports."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time
-from typing import TYPE_CHECKING, Self
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Self
 
 import structlog
+from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, GRPC_SUBPROTOCOL, HTTP_SUBPROTOCOL
+from rollbook_registry.api.declarations.route_types import Route
 from rollbook_registry.api.http.audit_events import audit_fast_path, audit_requests
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
@@ -23,12 +24,14 @@ from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.app.empty_store_guard import StoreGuard
 from rollbook_registry.app.out_of_service import probe_store, turn_clients_away
 from rollbook_registry.app.routes import add_console, make_api_routes
-from rollbook_registry.auth.audit import forward_audit_events
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.audit import AuditListener, forward_audit_events
+from rollbook_registry.auth.authenticator import Authenticator
 from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator
 from rollbook_registry.discovery.outage_subscriber_counts import OutageMonitor
 from rollbook_registry.discovery.saved_splits import use_saved_splits
-from rollbook_registry.discovery.snapshots.save_and_load import SnapshotManager
+from rollbook_registry.discovery.snapshots.save_and_load import LoadedState, SnapshotManager
 from rollbook_registry.discovery.subscriptions.subscriptions import UdpSource
 from rollbook_registry.discovery.udp_socket import UdpPushSocket
 from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
@@ -41,26 +44,19 @@ from rollbook_registry.storage.directory_lock import (
 )
 from rollbook_registry.storage.sqlite.local_socket import serve_store_socket, serve_summary_socket
 from rollbook_registry.storage.store_factory import RefusingStore
+from rollbook_registry.transport.connection_monitor import MonitoredConnection
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.http_ports import SHUTDOWN_TIMEOUT, HttpPorts, name_port_flag
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-
-    from aiohttp import web
-
-    from rollbook_registry.api.declarations.route_types import Route
-    from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
-    from rollbook_registry.api.nacos.http.router import NacosHttpApi
-    from rollbook_registry.api.rebalancing import Rebalancer
-    from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.auth.api_server_client import ApiServerClient
-    from rollbook_registry.auth.audit import AuditListener
-    from rollbook_registry.auth.authenticator import Authenticator
-    from rollbook_registry.discovery.snapshots.save_and_load import LoadedState
-    from rollbook_registry.replication.peer_connections import PeerConnections
-    from rollbook_registry.replication.replicator import Replication
-    from rollbook_registry.transport.connection_monitor import MonitoredConnection
+lazy from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
+lazy from rollbook_registry.api.nacos.http.router import NacosHttpApi
+lazy from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers
+lazy from rollbook_registry.api.rebalancing import Rebalancer
+lazy from rollbook_registry.app import replication_setup
+lazy from rollbook_registry.auth.api_server_client import ApiServerClient
+lazy from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
+lazy from rollbook_registry.notifications.sender import Notifier
+lazy from rollbook_registry.replication.peer_connections import PeerConnections
+lazy from rollbook_registry.replication.replicator import Replication
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -132,8 +128,6 @@ class RegistryServer(RegistryComponents):
         # Only a standalone registry uses the copy. Replicas would overwrite each other's copies, and they can
         # load the instances from their peers instead.
         if settings.snapshot_secret and len(settings.peer_addresses) <= 1:
-            from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy  # noqa: PLC0415  # optional feature
-
             self.snapshot_copy = SnapshotCopy(registry, settings.snapshot_secret)
 
     async def __aenter__(self) -> Self:
@@ -184,8 +178,6 @@ class RegistryServer(RegistryComponents):
         """Start the sender before everything else, so that it stops after the last request has finished."""
         if self.settings.notify_url_file is None:
             return None
-        from rollbook_registry.notifications.sender import Notifier  # noqa: PLC0415  # optional feature
-
         notifier = self.notifier = Notifier(
             self.settings, self.metrics, replicas=len(self.settings.peer_addresses) or 1
         )
@@ -274,9 +266,6 @@ class RegistryServer(RegistryComponents):
         """Restore the snapshot or, on a replica, let replication choose between it and a peer's data."""
         registry, snapshots = self.registry, self.snapshots
         if self.settings.peers:
-            # Import lazily to save a standalone registry about 1 MiB.
-            from rollbook_registry.app import replication_setup  # noqa: PLC0415
-
             self.replication = replication_setup.make_replication(
                 self, saved, highest_time=highest_time, on_isolated=self._redirect_clients
             )
@@ -436,9 +425,6 @@ class RegistryServer(RegistryComponents):
         self, context: NacosContext, authenticator: NacosAuthenticator
     ) -> NacosHttpApi:
         """Create the Nacos HTTP API and open the UDP port for pushes to Nacos 1.x clients."""
-        from rollbook_registry.api.nacos.http.router import NacosHttpApi  # noqa: PLC0415  # optional feature
-        from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers  # noqa: PLC0415
-
         registry = self.registry
         push = await UdpPushSocket.open_udp_socket(
             NacosUdpCodec(context),
@@ -476,12 +462,12 @@ class RegistryServer(RegistryComponents):
         """Return a factory for the gRPC server, or ``None`` if that API is disabled.
 
         A replica creates the server while its other ports are already open, which is too late for an import.
+        Unlike a lambda, ``partial`` resolves the lazy import immediately.
         """
         if not self.settings.serves_nacos_grpc:
             return None
-        from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer  # noqa: PLC0415  # optional feature
-
-        return lambda: NacosGrpcServer(
+        return functools.partial(
+            NacosGrpcServer,
             context,
             self.connection_monitor,
             self.api.metrics.count_refusal,
@@ -548,8 +534,6 @@ class RegistryServer(RegistryComponents):
         return replication is not None and bool(replication.serving_replicas() - {replication.ordinal})
 
     def _start_rebalancing(self, replication: Replication, stack: contextlib.AsyncExitStack) -> None:
-        from rollbook_registry.api.rebalancing import Rebalancer  # noqa: PLC0415  # only replicas need it
-
         rebalancer = self._rebalancer = Rebalancer(self, replication, lambda: self.nacos_grpc)
         self._start_task(rebalancer.keep_clients_balanced(), "rebalancing", stack)
 

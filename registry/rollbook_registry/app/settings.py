@@ -4,8 +4,6 @@ Each layer declares its own flags in its ``settings.py``. This module combines t
 and the console, and derives the values that depend on several layers.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 

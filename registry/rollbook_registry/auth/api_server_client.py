@@ -5,13 +5,14 @@ dependency on the ``kubernetes`` package. That package alone needs more memory t
 instances.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os
+import ssl
+from collections.abc import Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Self
+from pathlib import Path
+from typing import Any, Self
 
 import aiohttp
 import msgspec
@@ -20,11 +21,6 @@ from rollbook import __version__
 from rollbook.model.identifiers import format_url_host
 from rollbook.net.tls_context import make_verifying_context
 from rollbook_common.kubernetes.service_account import SERVICE_ACCOUNT_DIR, TokenFile
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Mapping
-    from pathlib import Path
 
 
 class ApiServerError(Exception):

@@ -4,16 +4,15 @@ An event contains names, a status, and what `audit_changes` reports about the co
 contains a query string, a body, or the text of an error, any of which could hold a secret.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import sys
 from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from typing import Any, Final, Literal, Self
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -21,15 +20,10 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import unmap_ipv4
-from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY, Role
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY, ClientIdentity, Role
 from rollbook_registry.naming.model.registrants import POD_PREFIX
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
-
-    AuditListener = Callable[[Mapping[str, Any], bool], None]
+type AuditListener = Callable[[Mapping[str, Any], bool], None]
 
 # This logger has its own level, so that raising --log-level does not turn off the audit trail.
 log = structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.INFO))

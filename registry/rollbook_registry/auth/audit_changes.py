@@ -4,9 +4,8 @@ A value is logged only if its field is listed here. Any other field, including o
 reported as changed without its value, because passwords, metadata, and health checks contain secrets.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 import msgspec
 
@@ -14,11 +13,7 @@ from rollbook_registry.auth.audit import clean_text, get_audited_request, note_e
 from rollbook_registry.auth.core.role_records import ROLES, Grant, ServiceGrant
 from rollbook_registry.auth.core.user_records import USERS
 from rollbook_registry.naming.model.record_kinds import NAMESPACES, OVERRIDES, SERVICE_SETTINGS, Override
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from rollbook_registry.storage.core.record_kind import RecordChange, RecordKind
+from rollbook_registry.storage.core.record_kind import RecordChange, RecordKind
 
 MAX_LIST_BYTES: Final = 2048
 """The limit on each list of added or removed items, so that one long list cannot crowd out the others."""

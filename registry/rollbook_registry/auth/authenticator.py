@@ -1,18 +1,14 @@
 """Turns a credential into an identity. Every API and the console use the same `Authenticator`."""
 
-from __future__ import annotations
-
 import base64
 import binascii
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.errors import Problem
-
-if TYPE_CHECKING:
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.auth.pod_addresses import PodAddressLookup
-    from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.logins import LoginService
+lazy from rollbook_registry.auth.pod_addresses import PodAddressLookup
+lazy from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator
 
 ACCEPTED_CREDENTIALS: Final = (
     "'Basic' followed by NAME:PASSWORD in Base64, or 'Bearer' followed by a service account token or the "

@@ -1,23 +1,20 @@
 """Creates the authenticator for the native API and sessions, according to ``--auth``."""
 
-from __future__ import annotations
-
 import contextlib
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
 
 import structlog
 
 from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.auth.authenticator import Authenticator
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from rollbook_registry.auth.api_server_client import ApiServerClient
-    from rollbook_registry.auth.core.settings import AuthSettings
-    from rollbook_registry.auth.logins import LoginService
+from rollbook_registry.auth.core.settings import AuthSettings
+from rollbook_registry.auth.logins import LoginService
+lazy from rollbook_registry.auth.api_server_client import ApiServerClient
+lazy from rollbook_registry.auth.pod_addresses import PodAddressLookup
+lazy from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -45,11 +42,6 @@ async def open_authenticator(
             )
         yield None
         return
-    # Import lazily, because these modules load cryptography, which uses 12 MiB of memory.
-    from rollbook_registry.auth.api_server_client import ApiServerClient  # noqa: PLC0415
-    from rollbook_registry.auth.pod_addresses import PodAddressLookup  # noqa: PLC0415
-    from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator  # noqa: PLC0415
-
     async with kube_api or ApiServerClient.in_cluster() as api:
         accounts = ServiceAccountAuthenticator(
             api,

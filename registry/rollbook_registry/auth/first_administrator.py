@@ -4,23 +4,18 @@ The password comes from ``--nacos-admin-password-file``. Without that file, the 
 the account, unless users or configurations already exist.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, decode_text
 from rollbook_registry.auth.core import password_rules
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from rollbook_registry.auth.core.auth_records import AuthRecords
-    from rollbook_registry.auth.password_verification import PasswordChecker
+from rollbook_registry.auth.core.auth_records import AuthRecords
+from rollbook_registry.auth.password_verification import PasswordChecker
 
 log = structlog.get_logger("rollbook.logins")
 

@@ -4,19 +4,19 @@ Users and the token signing key are durable records, so every replica can verify
 is in `core.login_tokens`, and password verification and rate limiting are in `password_verification`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections import OrderedDict
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.audit import audit, classify_status
 from rollbook_registry.auth.audit_changes import audit_update
 from rollbook_registry.auth.core import login_tokens, password_rules
+from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
     CLOCK_LEEWAY,
@@ -44,16 +44,10 @@ from rollbook_registry.auth.core.user_records import (
     User,
 )
 from rollbook_registry.auth.password_reset_events import audit_password_resets
-from rollbook_registry.auth.password_verification import PasswordChecker
+from rollbook_registry.auth.password_verification import PasswordChecker, PasswordHasher
 from rollbook_registry.auth.shielded_tasks import run_to_completion
 from rollbook_registry.auth.user_management import UserService
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.auth.core.auth_records import AuthRecords
-    from rollbook_registry.auth.password_verification import PasswordHasher
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.record_service import RecordService
 
 SIGNING_KEY_NAME: Final = "nacos-token"
 

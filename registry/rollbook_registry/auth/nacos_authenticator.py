@@ -4,25 +4,17 @@ While logins are off, a credential is optional. A valid one still identifies its
 ignored, because migrated clients may still send the passwords and tokens that they used with Nacos.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Mapping
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.authenticator import Authenticator
-from rollbook_registry.auth.core.identity import ANONYMOUS_NACOS_CLIENT
+from rollbook_registry.auth.core.identity import ANONYMOUS_NACOS_CLIENT, ClientIdentity
 from rollbook_registry.auth.core.nacos_token_extraction import (
     TOKEN_FIELD,
     extract_access_token,
     make_missing_token_error,
 )
-from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.logins import LoginService
+from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN, LoginService
 
 
 class NacosAuthenticator:

@@ -5,10 +5,9 @@ therefore stores the time of the reset in the user's record, in the same write a
 that removes that time from the record logs the event, so the event appears once with any store.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -16,12 +15,8 @@ from rollbook.errors import Problem
 from rollbook_registry.auth.audit import audit, clean_text
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.user_records import USERS, UserChange
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook_registry.storage.core.record_kind import RecordChange
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.record_service import RecordService
 
 _COMMAND: Final = ClientIdentity(Role.ADMINISTRATOR, "rollbook-records")
 

@@ -6,28 +6,22 @@ in for the cost of one hash. Wrong passwords are cached in the same way, because
 old password after a change. The HMAC key is random and never leaves the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 from collections import OrderedDict
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core import password_rules
+from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.login_throttle import LoginThrottle
-from rollbook_registry.auth.core.user_records import check_username
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
-
-    from rollbook_registry.auth.core.auth_records import AuthRecords
-    from rollbook_registry.auth.core.password_rules import ScryptCost
-    from rollbook_registry.auth.core.user_records import ScryptHash, User
+from rollbook_registry.auth.core.password_rules import ScryptCost
+from rollbook_registry.auth.core.user_records import ScryptHash, User, check_username
 
 log = structlog.get_logger("rollbook.logins")
 

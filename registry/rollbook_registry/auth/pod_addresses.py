@@ -1,20 +1,15 @@
 """Reads a pod's addresses from the Kubernetes API server, because a pod's token does not contain them."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
 
 import aiohttp
 import structlog
 
 from rollbook_common.kubernetes.pods import has_finished, pod_addresses
-from rollbook_registry.auth.api_server_client import ApiServerError
-
-if TYPE_CHECKING:
-    from rollbook_registry.auth.api_server_client import ApiServerClient
-    from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.api_server_client import ApiServerClient, ApiServerError
+from rollbook_registry.auth.core.identity import ClientIdentity
 
 log = structlog.get_logger("rollbook.auth")
 

@@ -8,30 +8,24 @@ not need to be checked.
 Every replica checks its own copy of the records, so a store outage does not close any connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.waiting import wait_for_event
-from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, Role
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
 from rollbook_registry.auth.core.logout_records import LogoutsChange
 from rollbook_registry.auth.core.role_records import RoleChange
 from rollbook_registry.auth.core.user_records import SigningKeyChange, UserChange
 from rollbook_registry.naming.containers.timer_wheel import TimerWheel
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.core.record_kind import RecordChange
 
 log = structlog.get_logger("rollbook.auth")
 

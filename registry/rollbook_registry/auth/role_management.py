@@ -4,9 +4,7 @@ Changes that could have no effect under the current authentication settings are 
 wrongly suggest that they are being enforced.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 import structlog
@@ -14,6 +12,8 @@ import structlog
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.auth_records import AuthRecords
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     MAX_ROLES,
@@ -23,14 +23,8 @@ from rollbook_registry.auth.core.role_records import (
     check_role_limits,
     check_role_name,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from rollbook_registry.auth.core.auth_records import AuthRecords
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.settings import AuthSettings
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.auth.core.settings import AuthSettings
+from rollbook_registry.storage.record_service import RecordService
 
 log = structlog.get_logger("rollbook.roles")
 

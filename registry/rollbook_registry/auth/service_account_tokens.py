@@ -8,13 +8,12 @@ If a token has an unknown key or issuer, the registry falls back to a TokenRevie
 hash of the token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Callable
+from typing import Any, Final, Protocol
 
 import aiohttp
 import jwt
@@ -23,20 +22,15 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
-from rollbook_registry.auth.api_server_client import ApiServerError
+from rollbook_registry.auth.api_server_client import ApiServerClient, ApiServerError
 from rollbook_registry.auth.core.identity import (
     CLOCK_LEEWAY,
     ClientIdentity,
+    PrivilegedAccounts,
     make_identity_from_claims,
     make_identity_from_token_review,
 )
 from rollbook_registry.runtime.essential_tasks import stop_task
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.auth.api_server_client import ApiServerClient
-    from rollbook_registry.auth.core.identity import PrivilegedAccounts
 
 log = structlog.get_logger("rollbook.auth")
 

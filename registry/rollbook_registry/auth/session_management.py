@@ -5,26 +5,21 @@ session. A person who uses single sign-on has no user record, so the cutoff in t
 instead.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
+lazy import difflib
 
 import msgspec
 import structlog
 
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.auth.core import password_rules, permissions
-from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, MAX_EXTERNAL_NAME_LENGTH
+from rollbook_registry.auth.core.auth_records import AuthRecords
+from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, MAX_EXTERNAL_NAME_LENGTH, ClientIdentity
 from rollbook_registry.auth.core.logout_records import Logouts, LogoutsChange, RecordedLogin, make_subject_key
 from rollbook_registry.auth.core.user_records import UserChange, check_username
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.auth.core.auth_records import AuthRecords
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.record_service import RecordService
 
 log = structlog.get_logger("rollbook.logins")
 
@@ -161,8 +156,6 @@ class SessionService:
         return Problem("not_found", detail, field="name", accepted=ACCEPTED_NAMES)
 
     def _find_similar_names(self, name: str) -> list[str]:
-        import difflib  # noqa: PLC0415  # rarely needed, so a lazy import saves memory
-
         def simplify(name: str) -> str:
             return name.removeprefix(EXTERNAL_PREFIX).partition("@")[0].casefold()[:32]
 

@@ -1,13 +1,8 @@
 """Runs work that must finish even if the client that requested it disconnects."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
+from collections.abc import Coroutine
+from typing import Any, Final
 
 _running: Final[set[asyncio.Task[Any]]] = set()
 """Keeps the tasks alive, because the event loop holds only weak references to them."""

@@ -1,9 +1,9 @@
 """Creates, changes, lists, and deletes users. For the first user, see `first_administrator`."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import structlog
@@ -11,23 +11,18 @@ import structlog
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core import password_rules, permissions
+from rollbook_registry.auth.core.auth_records import AuthRecords
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.auth.core.user_records import (
     User,
     UserChange,
     check_username,
 )
 from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR, FirstAdministrator
+from rollbook_registry.auth.password_verification import PasswordChecker
 from rollbook_registry.auth.role_management import remove_user_from_roles
 from rollbook_registry.auth.shielded_tasks import run_to_completion
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-    from pathlib import Path
-
-    from rollbook_registry.auth.core.auth_records import AuthRecords
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.password_verification import PasswordChecker
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.record_service import RecordService
 
 log = structlog.get_logger("rollbook.logins")
 

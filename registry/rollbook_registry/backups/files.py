@@ -5,14 +5,14 @@ of the schedule. Backups are ordered by their numbers rather than their times, s
 make a new backup look like the oldest.
 """
 
-from __future__ import annotations
-
 import functools
 import gzip
 import re
 import zlib
+from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import IO, TYPE_CHECKING, Final, NamedTuple, cast
+from pathlib import Path
+from typing import IO, Final, NamedTuple, cast
 
 import msgspec
 
@@ -20,10 +20,6 @@ from rollbook_common.api.encryption import NO_KEY
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES
 from rollbook_registry.storage.generated_records import is_generated
 from rollbook_registry.storage.store_identity import Evidence
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 _NAME_REGEX: Final = re.compile(r"records-([0-9]{6,15})-([0-9]{8}T[0-9]{6}Z)(?:-key-([0-9a-f]{8}))?\.jsonl")
 KEEP_PREFIX: Final = ".keep-"

@@ -3,11 +3,10 @@
 Exports, imports, and backups all use this, so that they agree on what is damaged and what is missing.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from rollbook.model.configs import BETA
 from rollbook_registry.auth.core.user_records import SigningKeyChange
@@ -27,9 +26,6 @@ from rollbook_registry.storage.core.record_kind import UnreadableReason
 from rollbook_registry.storage.generated_records import is_generated
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.storage.unfinished_imports import is_import_marker
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 MAX_LISTED: Final = 10
 MIN_LOST_OF_KIND: Final = 3

@@ -1,19 +1,15 @@
 """Provides the status of the backups to ``GET /installation`` and to the metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import aiohttp
 import msgspec
 
 from rollbook_common.api.installation import BackupStatus
 from rollbook_registry.runtime.essential_tasks import stop_task
-
-if TYPE_CHECKING:
-    from rollbook_registry.runtime.metrics import MetricsRegistry
+lazy from rollbook_registry.runtime.metrics import MetricsRegistry
 
 REFRESH_INTERVAL: Final = 30.0
 REFRESH_TIMEOUT: Final = 2.0

@@ -6,19 +6,20 @@ have been deleted on purpose, so backups continue. The last backup before the lo
 rotation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os
 import time
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, Protocol
 
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import sync_directory
 from rollbook_common.program.wording import format_count
 from rollbook_registry.backups.files import (
     KEEP_PREFIX,
+    BackupFile,
     find_reference_backup,
     list_backups,
     list_kept_backups,
@@ -26,12 +27,6 @@ from rollbook_registry.backups.files import (
     name_backup,
 )
 from rollbook_registry.backups.inventory import Inventory
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from rollbook_registry.backups.files import BackupFile
 
 LOCK_FILE: Final = ".lock"
 UNNAMED_FILE: Final = ".next-backup"

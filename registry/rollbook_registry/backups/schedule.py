@@ -1,7 +1,5 @@
 """Starts a backup whenever the newest one is older than the interval."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -9,7 +7,8 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import msgspec
 import structlog
@@ -18,6 +17,7 @@ from rollbook.backoff import compute_backoff
 from rollbook_common.api.installation import BackupStatus
 from rollbook_common.settings.declarations import VARIABLE_PREFIX, list_settings
 from rollbook_registry.backups.files import (
+    BackupFile,
     find_backup_evidence,
     find_newest_good,
     list_backups,
@@ -25,11 +25,6 @@ from rollbook_registry.backups.files import (
 )
 from rollbook_registry.backups.monitor import REFRESH_INTERVAL, BackupMonitor
 from rollbook_registry.storage.settings import StorageSettings
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from rollbook_registry.backups.files import BackupFile
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -1,7 +1,5 @@
 """Settings for scheduled backups. They are separate from the schedule, which is imported only if it is on."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

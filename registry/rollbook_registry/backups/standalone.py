@@ -5,12 +5,9 @@ replica could not be added to an existing StatefulSet. The chart therefore mount
 separate pod, which reads etcd directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal
-from typing import TYPE_CHECKING
 
 import msgspec
 from aiohttp import web
@@ -18,10 +15,8 @@ from aiohttp import web
 from rollbook.errors import missing_value
 from rollbook_common.program.health_server import serve_app
 from rollbook_registry.backups.schedule import BackupSchedule
-
-if TYPE_CHECKING:
-    from rollbook_registry.backups.settings import BackupSettings
-    from rollbook_registry.storage.settings import StorageSettings
+from rollbook_registry.backups.settings import BackupSettings
+from rollbook_registry.storage.settings import StorageSettings
 
 
 async def serve_schedule(

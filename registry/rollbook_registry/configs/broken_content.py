@@ -5,12 +5,11 @@ as a template, is left alone. A deletion ends the search for an earlier version,
 created again can be a template. A gray release or a proposal is also compared with the regular version.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -20,24 +19,20 @@ from rollbook.phrases import Phrase
 from rollbook_common.api.broken_configs import BrokenConfig
 from rollbook_common.configs.syntax import find_parse_error, select_checked_format
 from rollbook_common.program.pacing import SLICE_SECONDS, Pacer, paced
+from rollbook_registry.configs.core.catalog import ConfigCatalog
 from rollbook_registry.configs.core.records import (
     FORMAL,
     PROPOSAL,
     ConfigChange,
     ConfigHistoryChange,
+    ConfigRecord,
     ConfigTextChange,
     HistoryKey,
     VersionKey,
 )
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.core.record_kind import RecordChange
 
 log = structlog.get_logger("rollbook.configs")
 

@@ -5,53 +5,54 @@ also makes reads linearizable: with etcd, it confirms that this replica has ever
 because stale content could revert an application's settings.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Final
 
 import msgspec
+from prometheus_client import CollectorRegistry
 
 from rollbook.errors import Problem, over_limit
+from rollbook.model.config_responses import PodDeliveries
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.broken_configs import BrokenConfig
 from rollbook_common.program.heap import trim_heap
 from rollbook_common.program.pacing import select_paced
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.configs.broken_content import BrokenContent
 from rollbook_registry.configs.content_encoder import ContentEncoder
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.delivery_status import MAX_LISTED_PROBLEMS, Deliveries
-from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
+from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT, ConfigClient
 from rollbook_registry.configs.core.key_index import KeyIndexCache
-from rollbook_registry.configs.core.listener_reports import describe_listeners, list_client_configs
-from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, find_unreadable_configs
+from rollbook_registry.configs.core.listener import ConfigListener
+from rollbook_registry.configs.core.listener_reports import (
+    ListenedConfig,
+    ListeningReport,
+    describe_listeners,
+    list_client_configs,
+)
+from rollbook_registry.configs.core.records import (
+    FORMAL,
+    ConfigRecord,
+    ConfigTextChange,
+    VersionKey,
+    find_unreadable_configs,
+)
+from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.shared_encodings import LARGE_CONTENT_BYTES
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.counts_per_namespace import ReadableCounts
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
 from rollbook_registry.configs.proposal_reader import ProposalReader
 from rollbook_registry.configs.publish_and_rollback import ConfigWriter
-
-if TYPE_CHECKING:
-    from collections import Counter
-    from collections.abc import Callable, Sequence
-
-    from prometheus_client import CollectorRegistry
-
-    from rollbook.model.config_responses import PodDeliveries
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.api.broken_configs import BrokenConfig
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
-    from rollbook_registry.configs.core.listener import ConfigListener
-    from rollbook_registry.configs.core.listener_reports import ListenedConfig, ListeningReport
-    from rollbook_registry.configs.core.records import ConfigRecord, VersionKey
-    from rollbook_registry.configs.core.search import ConfigFilter
-    from rollbook_registry.configs.settings import ConfigSettings
-    from rollbook_registry.storage.core.record_kind import RecordChange
-    from rollbook_registry.storage.record_service import RecordService
-
+from rollbook_registry.configs.settings import ConfigSettings
+from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.record_service import RecordService
 
 MAX_CACHED_LISTS: Final = 8
 """A cached list refers to the catalog's content, so it needs only 8 bytes for each configuration."""

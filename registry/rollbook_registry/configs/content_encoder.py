@@ -1,18 +1,13 @@
 """Throttles reads of large configurations, and delays them while too many bytes are waiting to be sent."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Hashable
+from typing import Final
 
 from rollbook_common.program.pacing import wait_for_turn
 from rollbook_common.program.pausable_computations import LARGE_READS_PER_ITERATION
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.shared_encodings import SharedEncodings
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
-
-    from rollbook_registry.configs.core.catalog import StoredConfig
 
 RETRY_DELAY: Final = 0.1
 """Seconds between checks of the unsent bytes. No event reports that an encoding was sent, so poll instead."""

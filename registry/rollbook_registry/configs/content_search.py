@@ -1,30 +1,22 @@
 """Searches the names, content and keys of the configurations that a client can read."""
 
-from __future__ import annotations
-
 import time
+from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.patterns import compile_wildcards
-from rollbook_common.api.config_search import ConfigMatch, ConfigMatches
+from rollbook_common.api.config_search import ConfigMatch, ConfigMatches, MatchingLine
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
 from rollbook_common.program.pacing import Pacer
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.key_and_text_search import SearchTerm, find_placeholders
 from rollbook_registry.configs.core.key_index import build_index
-from rollbook_registry.configs.core.search import make_name_pattern
+from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.parse_and_diff_queue import MAX_SMALL_JOB_BYTES, RequestQueue, run_in_worker
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from rollbook_common.api.config_search import MatchingLine
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.search import ConfigFilter
-
 
 MAX_LINES: Final = 5
 PAGE_SECONDS: Final = 3.0

@@ -7,22 +7,16 @@ Most grants cover a whole namespace, for which the catalog already keeps a count
 to certain groups or data IDs require a scan, so the results are cached until a configuration changes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_common.program.pacing import paced
-from rollbook_registry.auth.core.config_access import READ
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook_registry.auth.core.config_access import ConfigAccess
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.role_records import Grant
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
+from rollbook_registry.auth.core.config_access import READ, ConfigAccess
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.core.role_records import Grant
+from rollbook_registry.configs.core.catalog import ConfigCatalog
 
 MAX_CACHED_RESULTS: Final = 32
 """Each result can have an entry for every namespace, so the cache must stay small."""

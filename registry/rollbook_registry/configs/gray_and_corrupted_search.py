@@ -1,18 +1,12 @@
 """Finds what a list of regular versions leaves out: gray releases and corrupted configurations."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook.patterns import compile_wildcards
 from rollbook_common.program.pacing import paced, select_paced
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
-
-if TYPE_CHECKING:
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.search import ConfigFilter
+from rollbook_registry.configs.core.search import ConfigFilter
 
 
 async def search_gray_releases(

@@ -4,16 +4,12 @@ Each history entry is a diff against the next version, so restoring an old versi
 after it. Small edits of a 1 MiB file leave thousands of entries, which take seconds to replay.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook_common.program.pacing import run_paced
+from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
+from rollbook_registry.configs.core.records import HistoryKey
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
-
-if TYPE_CHECKING:
-    from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
-    from rollbook_registry.configs.core.records import HistoryKey
 
 MAX_UNQUEUED_BYTES: Final = 2 * 1024 * 1024
 """A request that rebuilds at most this much content takes a few milliseconds, so it skips the queue."""

@@ -3,27 +3,20 @@
 To keep cardinality bounded, no metric is labeled by configuration or by client.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping
+from typing import Final
 
-from prometheus_client import Histogram
+from prometheus_client import CollectorRegistry, Histogram, Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from rollbook.model.config_responses import ROLLOUT_FAILED, ROLLOUT_RUNNING
 from rollbook_common.api.config_delivery import UNDELIVERED_STATES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from prometheus_client import CollectorRegistry, Metric
-
-    from rollbook_registry.configs.broken_content import BrokenContent
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.delivery_status import Deliveries
-    from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
+from rollbook_registry.configs.broken_content import BrokenContent
+from rollbook_registry.configs.core.catalog import ConfigCatalog
+from rollbook_registry.configs.core.delivery_status import Deliveries
+from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 
 PROTOCOLS: Final = ("session", "grpc", "http")
 _ROLLOUT_BUCKETS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30, 60)

@@ -5,21 +5,16 @@ would multiply the memory without finishing sooner, and each would compete with 
 interpreter lock. Small jobs share a second thread, so that an ordinary page does not wait for a large diff.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import math
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.errors import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
 
 MAX_RUNNING_REQUESTS: Final = 2
 MAX_PENDING_REQUESTS: Final = 64

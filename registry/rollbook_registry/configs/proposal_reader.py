@@ -1,26 +1,20 @@
 """Describes pending proposals to reviewers. `ConfigWriter` creates, publishes, and removes them."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import msgspec
 
 from rollbook.model.config_responses import Proposal, ProposalInfo
+from rollbook.model.configs import ConfigKey
 from rollbook_common.configs.formats import select_format
+from rollbook_registry.auth.core.config_access import ConfigAccess
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.core.catalog import ConfigCatalog
 from rollbook_registry.configs.core.draft_bases import find_base_version, get_current_version
 from rollbook_registry.configs.core.proposal_rules import compute_proposal_etag, make_no_proposal_error
-from rollbook_registry.configs.core.records import FORMAL, PROPOSAL, VersionKey
+from rollbook_registry.configs.core.records import FORMAL, PROPOSAL, ConfigRecord, VersionKey
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.core.config_access import ConfigAccess
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.records import ConfigRecord
+lazy from rollbook_common.configs.text_diff import make_config_diff
 
 
 class ProposalReader:
@@ -67,8 +61,6 @@ class ProposalReader:
         Raises:
             Problem: 404 ``not_found``, 429 ``limit_reached``, or 503 ``store_unavailable``.
         """
-        from rollbook_common.configs.text_diff import make_config_diff  # noqa: PLC0415  # difflib is rarely needed
-
         async with self._diffs.take_turn():
             # Read everything without yielding, so that the ETag describes exactly the two sides of the diff.
             proposal = self._catalog.find_version(VersionKey(key, PROPOSAL))

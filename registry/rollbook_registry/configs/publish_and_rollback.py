@@ -10,22 +10,23 @@ exactly across replicas would require all writes to update one shared record.
 A write returns only after the catalog has applied it, so a client can immediately read what it published.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final
 from weakref import WeakValueDictionary
 
 import structlog
 
 from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.config_content_validation import check_config_content
+from rollbook.model.configs import ConfigKey
 from rollbook.model.limits import request_too_large
+from rollbook_common.api.rollout_updates import RolloutUpdate
 from rollbook_registry.auth.audit import audit_as, clean_text, get_audited_request, note_effect
-from rollbook_registry.configs.core.catalog import CatalogGrowth
+from rollbook_registry.configs.core.catalog import CatalogGrowth, ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.history_retention import find_expired_deletions
 from rollbook_registry.configs.core.records import (
     FORMAL,
@@ -41,6 +42,7 @@ from rollbook_registry.configs.core.records import (
 )
 from rollbook_registry.configs.core.rollback_reserve import find_rollback_reserve
 from rollbook_registry.configs.core.write_planner import ConfigPlanner, WritePlan
+from rollbook_registry.configs.core.write_preconditions import Condition
 from rollbook_registry.configs.core.write_request import (
     NO_DETAILS,
     Author,
@@ -56,17 +58,8 @@ from rollbook_registry.configs.core.write_validation import (
 )
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreExhaustedError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.api.rollout_updates import RolloutUpdate
-    from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
-    from rollbook_registry.configs.core.write_preconditions import Condition
-    from rollbook_registry.storage.core.record_kind import RecordChange
-    from rollbook_registry.storage.record_service import RecordService
-
+from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.record_service import RecordService
 
 log = structlog.get_logger("rollbook.configs")
 

@@ -1,7 +1,5 @@
 """Settings for configurations."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from rollbook_common.settings.declarations import setting

@@ -3,16 +3,12 @@
 The calls themselves are audited by `ApiCaller`. A form that makes no call changes nothing.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import unquote
 
 from rollbook_registry.api.serving.auditing import format_target
-
-if TYPE_CHECKING:
-    from rollbook_registry.auth.audit import AuditedRequest
+from rollbook_registry.auth.audit import AuditedRequest
 
 _SERVICE: Final = "services/{namespace}/{group}/{service}"
 _INSTANCE: Final = _SERVICE + "/instances/{key}"

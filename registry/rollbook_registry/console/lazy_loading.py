@@ -4,11 +4,9 @@ The page modules and Jinja2 are imported on the first request for a page, so a r
 opened does not spend memory or startup time on them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -21,10 +19,8 @@ from rollbook_registry.api.serving.middleware import (
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.console.audit_events import describe_form
-
-if TYPE_CHECKING:
-    from rollbook_registry.console.framework.context import ConsoleContext
-    from rollbook_registry.console.routes import Console
+from rollbook_registry.console.framework.context import ConsoleContext
+lazy from rollbook_registry.console.routes import Console
 
 CONSOLE_PATH_SEGMENTS: Final = ("", "console")
 """The first path segment of each console URL: ``/`` and ``/console/...``."""
@@ -61,8 +57,6 @@ class ConsoleEntrance:
 
     def _load_console(self) -> Console:
         if self._console is None:
-            from rollbook_registry.console.routes import Console  # noqa: PLC0415  # loaded on demand
-
             self._console = Console(self._context)
         return self._console
 

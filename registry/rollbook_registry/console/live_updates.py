@@ -5,31 +5,29 @@ live updates use the same templates and permission checks as normal page loads. 
 to how expensive the page is to render, and registry listeners are attached only while a page is open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook.model.configs import make_config_key
-from rollbook.model.identifiers import check_group, check_namespace, check_service, intern_service_key
+from rollbook.model.configs import ConfigKey, make_config_key
+from rollbook.model.identifiers import (
+    ServiceKey,
+    check_group,
+    check_namespace,
+    check_service,
+    intern_service_key,
+)
 from rollbook_registry.auth.core.config_access import READ
-from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.auth.revocation import AccessEnd
+from rollbook_registry.console.framework.context import ConsoleContext
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.naming.model.events import EntryEvent, ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model.service_filter import ServiceFilter
 from rollbook_registry.naming.reports.event_history import ChangeNotice
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.revocation import AccessEnd
-    from rollbook_registry.console.framework.context import ConsoleContext
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 KEEPALIVE_SECONDS: Final = 15.0
 """Interval between keepalive comments. Proxies often close idle connections within a minute."""

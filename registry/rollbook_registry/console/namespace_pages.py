@@ -1,8 +1,8 @@
 """The namespace list, and forms for creating, editing, and deleting namespace records."""
 
-from __future__ import annotations
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from aiohttp import web
 
 from rollbook.model.identifiers import check_namespace
 from rollbook.phrases import gettext_noop
@@ -10,25 +10,19 @@ from rollbook_registry.api.serving.readable_namespaces import find_readable_name
 from rollbook_registry.api.serving.service_access import prepare_filter
 from rollbook_registry.console.framework.action_form import (
     Action,
+    ActionPages,
     check_name_is_free,
     compute_version,
     require_administrator,
 )
 from rollbook_registry.console.framework.api_calls import ApiCall
+from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.framework.forms import FormField, FormValues, drop_empty, format_number_field
-from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.rendering import format_namespace
+from rollbook_registry.console.framework.page_types import Page, PageRequest
+from rollbook_registry.console.framework.rendering import Renderer, format_namespace
 from rollbook_registry.console.text.translation import format_quantity, gettext
 from rollbook_registry.naming.model.record_kinds import Namespace
 from rollbook_registry.naming.reports.namespaces import count_readable_usage
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.console.framework.action_form import ActionPages
-    from rollbook_registry.console.framework.context import ConsoleContext
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
 
 NAMESPACES_PATH: Final = "/console/namespaces"
 

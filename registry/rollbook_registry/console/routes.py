@@ -4,11 +4,8 @@ The console does its own routing because it is loaded on demand, after aiohttp's
 is also where each request is authenticated, so page handlers always receive an identified viewer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from aiohttp import web
@@ -23,7 +20,7 @@ from rollbook_registry.api.serving.middleware import (
 )
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ
-from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, ANONYMOUS_ROLES
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, ANONYMOUS_ROLES, ClientIdentity
 from rollbook_registry.console.accounts.login_pages import LoginPages, make_login_url
 from rollbook_registry.console.accounts.role_pages import RolePages
 from rollbook_registry.console.accounts.user_pages import UserPages
@@ -37,6 +34,7 @@ from rollbook_registry.console.configs.replace import ConfigReplacement
 from rollbook_registry.console.framework.action_form import ActionPages
 from rollbook_registry.console.framework.allowed_actions import Abilities
 from rollbook_registry.console.framework.api_calls import ApiCaller
+from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.framework.drafts import Drafts
 from rollbook_registry.console.framework.namespace_switcher import build_switcher
 from rollbook_registry.console.framework.page_access import ACCESS_ATTRIBUTES, list_access
@@ -68,11 +66,8 @@ from rollbook_registry.console.services.service_pages import ServicePages, parse
 from rollbook_registry.console.services.service_settings import SettingsActions
 from rollbook_registry.console.text.translation import LANGUAGE, LANGUAGE_COOKIE, LANGUAGES, choose_language
 from rollbook_registry.console.timeline_pages import TimelinePages
-
-if TYPE_CHECKING:
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.console.framework.context import ConsoleContext
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
+from rollbook_registry.naming.model.service_filter import ServiceFilter
+lazy from rollbook_registry.console.accounts.single_sign_on import SingleSignOnPages
 
 
 class Console:
@@ -133,8 +128,6 @@ class Console:
             Page("GET", "/console/static/{name}", self._send_static_file, open_to_all=True),
         ]
         if sessions.login_kinds.single_sign_on:
-            from rollbook_registry.console.accounts.single_sign_on import SingleSignOnPages  # noqa: PLC0415  # optional
-
             self._pages += SingleSignOnPages(context.settings, sessions, login_pages).make_pages()
 
     def compile_shared_templates(self) -> None:

@@ -1,20 +1,21 @@
 """The timeline, and the page that undoes a burst of configuration changes."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re
+from collections.abc import Sequence
 from datetime import UTC, timedelta, timezone, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook.phrases import Phrase
-from rollbook_common.api.timeline import KINDS, Timeline
+from rollbook_common.api.failures import Failure
+from rollbook_common.api.timeline import KINDS, Timeline, TimelineEntry
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.timeline import parse_time
 from rollbook_registry.auth.core.config_access import READ
@@ -34,24 +35,14 @@ from rollbook_registry.console.configs.bulk_changes import (
     list_excluded,
 )
 from rollbook_registry.console.configs.pages import compare_versions, parse_config_name, parse_version
-from rollbook_registry.console.framework.api_calls import make_config_call
+from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller, make_config_call
+from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.framework.forms import FormValues, read_form
-from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
+from rollbook_registry.console.framework.page_types import Page, PageRequest
+from rollbook_registry.console.framework.rendering import Renderer
+from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, BrowserSessions
 from rollbook_registry.incidents.timeline import TimelineFilter
 from rollbook_registry.incidents.undo import find_restored_version, group_versions
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.api.failures import Failure
-    from rollbook_common.api.timeline import TimelineEntry
-    from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
-    from rollbook_registry.console.framework.context import ConsoleContext
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
 
 TIMELINE_PATH: Final = "/console/timeline"
 ROWS_PER_PAGE: Final = 50

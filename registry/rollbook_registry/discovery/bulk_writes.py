@@ -6,24 +6,17 @@ added. Other clients therefore cannot make it fail halfway. Subscribers can see 
 The caller must keep the lease's client from making other changes until the steps have finished.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
-from rollbook_common.program.pausable_computations import split_into_steps
+from rollbook.model import Entry, EntryRef
+from rollbook.model.identifiers import LeaseId
+from rollbook_common.program.pausable_computations import Steps, split_into_steps
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.quotas import Demand
-
+from rollbook_registry.naming.quotas import Demand
 
 MAX_ENTRIES_AT_ONCE: Final = 500
 """Writes up to this size are a single command."""

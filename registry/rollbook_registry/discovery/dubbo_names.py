@@ -6,14 +6,9 @@ subscribes to both names if ``nacos.subscribe.legacy-name`` is true, which is th
 It merges their instances, so it needs only one of the names.
 """
 
-from __future__ import annotations
+from collections.abc import Callable
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.identifiers import ServiceKey
+from rollbook.model.identifiers import ServiceKey
 
 
 def list_substitutes(

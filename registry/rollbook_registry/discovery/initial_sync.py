@@ -8,21 +8,16 @@ If the registry started without its records, the list of a service without setti
 ``settings_unknown: true``, so subscribers keep their settings until someone writes or deletes them.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import structlog
 
 from rollbook.model.identifiers import ServiceKey
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.containers.packed_log import PackedLog
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.events import PodsEnded, ServiceRemoved
+from rollbook_registry.naming.model.events import PodsEnded, ServiceRemoved
 
 log = structlog.get_logger("rollbook.registry")
 

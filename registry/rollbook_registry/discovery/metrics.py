@@ -3,26 +3,21 @@
 Gauges that describe the catalog are computed at scrape time, so they add no cost to writes.
 """
 
-from __future__ import annotations
-
 import collections
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping
+from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook_registry.discovery.outage_detection import OutageTracker
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.services import ServiceIndex
+from rollbook_registry.naming.reports.drift import DriftKind
+from rollbook_registry.naming.self_preservation import SelfPreservation
 from rollbook_registry.runtime.metrics import LATENCY_BUCKETS, MetricsRegistry, ScrapedGauge, StaticCounter
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from rollbook_registry.discovery.outage_detection import OutageTracker
-    from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.services import ServiceIndex
-    from rollbook_registry.naming.reports.drift import DriftKind
-    from rollbook_registry.naming.self_preservation import SelfPreservation
 
 MAX_NAMESPACES: Final = 100
 """Maximum number of namespaces with their own label value, because clients can create namespaces freely."""

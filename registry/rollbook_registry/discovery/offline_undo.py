@@ -10,8 +10,6 @@ reason and the author must be restored because they determine whether the overri
 it.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from rollbook.model.records import OnlineState, Override

@@ -14,11 +14,10 @@ order, so a restarted replica can learn about current outages and their dismissa
 registry restores them from its data directory instead. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Callable, Collection, Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -26,16 +25,10 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook.phrases import gettext_noop
 from rollbook_common.api.outages import Outage, SubscribedService
 from rollbook_registry.discovery.dubbo_names import list_substitutes
-from rollbook_registry.naming.model.events import EventReason, ServiceChanged
-from rollbook_registry.naming.model.service_filter import any_service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-
-    from rollbook_registry.naming.model.events import EntryEvent, Event
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.naming.model.services import Service, ServiceIndex
-    from rollbook_registry.naming.reports.event_history import EventHistory
+from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason, ServiceChanged
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
+from rollbook_registry.naming.model.services import Service, ServiceIndex
+from rollbook_registry.naming.reports.event_history import EventHistory
 
 MAX_OUTAGES: Final = 1000
 MAX_UNREGISTERED: Final = 100

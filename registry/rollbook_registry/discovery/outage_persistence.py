@@ -7,24 +7,18 @@ Only a standalone registry restores the records, because a replica's file might 
 recovery. A replica still keeps the file current, in case it is later restarted as a standalone registry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import msgspec
 import structlog
 
 from rollbook_common.files.durable_files import ReplaceableFile, rename_damaged_file
 from rollbook_common.files.envelope import Envelope, UnusableFileError
-from rollbook_registry.discovery.outage_detection import OutageRecord
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from rollbook_registry.discovery.outage_detection import OutageTracker
+from rollbook_registry.discovery.outage_detection import OutageRecord, OutageTracker
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -3,13 +3,12 @@
 Counting in the background keeps this work off the registration and subscription paths.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.rejections import PROBE_SERVICE
 from rollbook_common.program.pacing import paced
 from rollbook_registry.discovery.outage_detection import (
@@ -18,10 +17,7 @@ from rollbook_registry.discovery.outage_detection import (
     PEER_MEMORY,
     is_available,
 )
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.discovery.registry import Registry
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -3,14 +3,13 @@
 The write path enforces these rules, and the console uses them to offer only the actions that will succeed.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+from rollbook.model import EntryRef
 from rollbook.model.identifiers import unmap_ipv4
 from rollbook.model.records import NO_POD
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.state.effective_overrides import (
     find_counterpart_owner,
     find_counterparts,
@@ -22,14 +21,6 @@ from rollbook_registry.naming.state.pod_ownership import (
     make_outsider_error,
     select_override,
 )
-
-if TYPE_CHECKING:
-    from rollbook.model import EntryRef
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.record_kinds import (
-        Override,
-    )
 
 
 class OverrideAccess:

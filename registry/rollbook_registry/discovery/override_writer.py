@@ -5,20 +5,21 @@ keys in the in-memory catalog, which can lag behind the store. It therefore wait
 up, and then changes all of the keys in one transaction.
 """
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 import msgspec
 
 from rollbook.errors import Problem
+from rollbook.model import EntryRef
 from rollbook.model.records import NACOS_OVERRIDE_REASON, NO_POD
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
 from rollbook_registry.discovery.offline_undo import restore_online_state, save_online_state
 from rollbook_registry.discovery.override_access import OverrideAccess
 from rollbook_registry.discovery.record_replacement import is_caused_by_old_record, replace_record
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.merge import group_key
 from rollbook_registry.naming.model.record_kinds import (
     Override,
@@ -40,13 +41,7 @@ from rollbook_registry.naming.state.pod_ownership import (
     find_current_pod,
 )
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition, compute_etag
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook.model import EntryRef
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.record_service import RecordService
 
 MAX_CLIENT_OVERRIDES: Final = 10_000
 """Limit on the overrides created through the native API. It applies separately to users and to pods."""

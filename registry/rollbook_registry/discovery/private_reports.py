@@ -1,15 +1,11 @@
 """Describes a service's private instances for the console and the CLI."""
 
-from __future__ import annotations
-
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.private_instances import PrivateInstanceReport, PrivateListing
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.discovery.registry import Registry
 
 MAX_LISTED: Final = 200
 

@@ -1,17 +1,13 @@
 """Replaces a whole service discovery record, and audits the change."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.audit_changes import audit_replacement
+from rollbook_registry.naming.model.record_kinds import CatalogChange
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
 from rollbook_registry.storage.dry_run import is_dry_run
-
-if TYPE_CHECKING:
-    from rollbook_registry.naming.model.record_kinds import CatalogChange
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.record_service import RecordService
 
 
 def is_caused_by_old_record(problem: Problem) -> bool:

@@ -1,18 +1,20 @@
 """Applies committed durable records to the catalog, and deletes the overrides of pods that are gone."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
+from collections.abc import Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem
-from rollbook.model.records import NO_POD
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import NO_POD, Override, ServiceSettings
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.identity import CLOCK_LEEWAY
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.model.events import EventReason, PodReported, PodsEnded
 from rollbook_registry.naming.model.record_kinds import (
     CatalogChange,
@@ -22,16 +24,8 @@ from rollbook_registry.naming.model.record_kinds import (
 )
 from rollbook_registry.runtime.essential_tasks import stop_task
 from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreState
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model import EntryRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import Override, ServiceSettings
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.storage.core.record_kind import RecordChange
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.record_service import RecordService
 
 log = structlog.get_logger("rollbook.records")
 

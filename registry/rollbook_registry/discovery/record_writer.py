@@ -7,49 +7,42 @@ Each write returns once the store has committed the record and the catalog has a
 precondition, or that keeps part of the existing record, commits only if that record is still in the store.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator
+from typing import Final
 
 import msgspec
 
 from rollbook.errors import Problem
-from rollbook.model import check_metadata
+from rollbook.model import Entry, EntryRef, Instance, check_metadata
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.limits import request_too_large
-from rollbook.model.records import PersistentInstance, ServiceSettings
-from rollbook_common.program.pausable_computations import split_into_steps
+from rollbook.model.records import Check, PersistentInstance, ServiceSettings
+from rollbook_common.program.pausable_computations import Steps, split_into_steps
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
 from rollbook_registry.discovery.override_writer import OverrideWriter
 from rollbook_registry.discovery.record_replacement import replace_record
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID
 from rollbook_registry.naming.model.record_kinds import (
+    CatalogChange,
+    Namespace,
     NamespaceChange,
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
+from rollbook_registry.naming.quotas import Demand
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.record_creators import (
+    CreatedRecord,
     anonymous_creator_address,
 )
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
 from rollbook_registry.storage.dry_run import is_dry_run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from rollbook.model import Entry, EntryRef, Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import Check
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.model.record_kinds import CatalogChange, Namespace
-    from rollbook_registry.naming.quotas import Demand
-    from rollbook_registry.naming.reports.record_creators import CreatedRecord
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.record_service import RecordService
 
 # An update sends both the old and the new record to the store.
 _SETTINGS_LIMIT: Final = (

@@ -1,26 +1,28 @@
 """The registry's core, which connects the catalog to its clock, lease expiry, and subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import random
 import secrets
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator, Callable, Collection
+from typing import Any, Final, Protocol
 
 import structlog
 
 from rollbook.errors import Problem, over_limit
-from rollbook.model.identifiers import unmap_ipv4
+from rollbook.model import Entry, EntryRef
+from rollbook.model.identifiers import LeaseId, ServiceKey, unmap_ipv4
 from rollbook_common.program.pacing import Pacer, run_paced
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_common.program.wording import format_count
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY, Role
 from rollbook_registry.discovery.initial_sync import InitialSync
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
-from rollbook_registry.discovery.outage_detection import LOSS_REASONS, OutageTracker
+from rollbook_registry.discovery.outage_detection import LOSS_REASONS, OutageState, OutageTracker
+from rollbook_registry.discovery.settings import DiscoverySettings
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.containers.timer_wheel import TimerWheel
@@ -38,6 +40,7 @@ from rollbook_registry.naming.model.events import (
     ServiceRemoved,
 )
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings, make_heartbeat_clock
+from rollbook_registry.naming.model.leases import Registration
 from rollbook_registry.naming.model.shared_networks import SharedNetworks
 from rollbook_registry.naming.reports import drift
 from rollbook_registry.naming.reports.event_history import (
@@ -50,39 +53,29 @@ from rollbook_registry.naming.reports.health_history import HealthHistory
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Collection
-    from typing import Protocol
 
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.discovery.outage_detection import OutageState
-    from rollbook_registry.discovery.settings import DiscoverySettings
-    from rollbook_registry.naming.model.leases import Registration
+class OtherReplicas(Protocol):
+    def handle_http_heartbeat(self, lease: LeaseId, ref: EntryRef, term: int) -> None: ...
 
-    class OtherReplicas(Protocol):
-        def handle_http_heartbeat(self, lease: LeaseId, ref: EntryRef, term: int) -> None: ...
+    async def remove_at_origins(
+        self, registrations: Collection[Registration], reason: EventReason
+    ) -> None: ...
 
-        async def remove_at_origins(
-            self, registrations: Collection[Registration], reason: EventReason
-        ) -> None: ...
+    async def exchange_writes(self) -> None: ...
 
-        async def exchange_writes(self) -> None: ...
+    def serving_replicas(self) -> set[int]: ...
 
-        def serving_replicas(self) -> set[int]: ...
+    def share_outages(self, state: OutageState) -> None: ...
 
-        def share_outages(self, state: OutageState) -> None: ...
+    def share_author(self, notice: ChangeNotice) -> None: ...
 
-        def share_author(self, notice: ChangeNotice) -> None: ...
-
-        def add_replica_barrier(
-            self,
-            keys: Collection[ServiceKey],
-            pod: str,
-            on_acknowledged: Callable[[], None],
-            max_proxy_delay: float,
-        ) -> Callable[[], int]: ...
+    def add_replica_barrier(
+        self,
+        keys: Collection[ServiceKey],
+        pod: str,
+        on_acknowledged: Callable[[], None],
+        max_proxy_delay: float,
+    ) -> Callable[[], int]: ...
 
 
 log = structlog.get_logger("rollbook.registry")

@@ -1,25 +1,20 @@
 """Applies the traffic splits that the operator has saved, while the registry is missing their records."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
 
 import msgspec
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import ServiceSettings
 from rollbook_common.kubernetes.saved_splits import decode_splits
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.runtime.essential_tasks import stop_task
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import ServiceSettings
-    from rollbook_registry.discovery.registry import Registry
 
 log = structlog.get_logger("rollbook.records")
 

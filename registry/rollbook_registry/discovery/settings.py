@@ -1,7 +1,5 @@
 """Settings for expiry, the limits of the catalog, and snapshots."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

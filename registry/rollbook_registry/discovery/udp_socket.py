@@ -4,28 +4,23 @@ This module only performs I/O. :mod:`~rollbook_registry.discovery.subscriptions.
 and when.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
 import time
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast
+from collections.abc import Callable
+from typing import Any, Final, Protocol, Self, cast
 
 import structlog
 
+from rollbook.model.identifiers import ServiceKey
+from rollbook_registry.discovery.metrics import UdpPushMetrics
 from rollbook_registry.discovery.subscriptions.udp_push import (
     MAX_DATAGRAM_BYTES,
     UdpPushLimits,
     UdpPushOutcome,
     UdpSubscriptions,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.metrics import UdpPushMetrics
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -1,22 +1,32 @@
 """Finds the failing services, and asks all replicas for the changes that may have caused each failure."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 from rollbook.errors import Problem
-from rollbook_common.api.failures import UNKNOWN_MANAGER, FailureReport
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.failures import UNKNOWN_MANAGER, FailingPod, Failure, FailureReport
 from rollbook_common.api.timeline import CONFIG, PODS_FAILING, ROLLOUT_UNDONE, Suspect, Suspects
 from rollbook_common.program.pacing import paced, run_paced
 from rollbook_registry.auth.core.config_access import is_dubbo_interface, is_dubbo_metadata
-from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, VersionKey
 from rollbook_registry.discovery.outage_detection import is_available
-from rollbook_registry.incidents.core.failing_services import Cascades, find_failing_services
-from rollbook_registry.incidents.core.reports import UsageQuestion
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.incidents.core.failing_services import Cascades, FailingService, find_failing_services
+from rollbook_registry.incidents.core.reports import (
+    UsageQuestion,
+    UsageReport,
+    WorkloadEvent,
+    WorkloadEvidence,
+    WorkloadReport,
+)
 from rollbook_registry.incidents.core.suspect_rules import (
     MAX_SUSPECTS,
     MAX_VERSIONS,
@@ -27,31 +37,12 @@ from rollbook_registry.incidents.core.suspect_rules import (
 )
 from rollbook_registry.incidents.core.undo_commands import make_undo_command
 from rollbook_registry.incidents.timeline_entries import describe_change, describe_workload_event
-from rollbook_registry.incidents.usage import merge_periods
+from rollbook_registry.incidents.usage import ServiceUsage, merge_periods
 from rollbook_registry.naming.model.overrides import instance_ref
+from rollbook_registry.naming.model.service_filter import ServiceFilter
 from rollbook_registry.naming.reports.client_health import is_failure
 from rollbook_registry.naming.reports.explanations import explain_with_reasons
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.api.failures import FailingPod, Failure
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.incidents.core.failing_services import FailingService
-    from rollbook_registry.incidents.core.reports import (
-        UsageReport,
-        WorkloadEvent,
-        WorkloadEvidence,
-        WorkloadReport,
-    )
-    from rollbook_registry.incidents.usage import ServiceUsage
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.replication.replicator import Replication
+lazy from rollbook_registry.replication.replicator import Replication
 
 MAX_LATEST_CHANGES: Final = 5
 MAX_DEPENDENCIES: Final = 5

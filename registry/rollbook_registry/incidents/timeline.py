@@ -4,15 +4,16 @@ There is no separate store. Each page scans the existing histories in small step
 and groups them into bursts. Retention differs by history, so each page reports how far back each one goes.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Hashable, Sequence
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.timeline import (
     CONFIG,
     ROLLOUT,
@@ -25,10 +26,12 @@ from rollbook_common.api.timeline import (
 )
 from rollbook_common.program.pacing import paced
 from rollbook_registry.auth.audit import can_see_authors
-from rollbook_registry.auth.core.identity import format_author
+from rollbook_registry.auth.core.identity import ClientIdentity, format_author
+from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.history_retention import MIN_HISTORY_AGE
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
-from rollbook_registry.incidents.core.reports import UsageQuestion
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.incidents.core.reports import ReachedService, UsageQuestion
 from rollbook_registry.incidents.suspects import SuspectFinder
 from rollbook_registry.incidents.timeline_entries import (
     describe_change,
@@ -36,22 +39,11 @@ from rollbook_registry.incidents.timeline_entries import (
     describe_workload_event,
 )
 from rollbook_registry.incidents.undo import find_numbered_record
-from rollbook_registry.incidents.usage import merge_periods
+from rollbook_registry.incidents.usage import ServiceUsage, merge_periods
 from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.service_filter import ServiceFilter
 from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.incidents.core.reports import ReachedService
-    from rollbook_registry.incidents.usage import ServiceUsage
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.replication.replicator import Replication
+lazy from rollbook_registry.replication.replicator import Replication
 
 MAX_ENTRIES: Final = 1000
 """The maximum number of entries on one page. A longer burst continues on the next page."""

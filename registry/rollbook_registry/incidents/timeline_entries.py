@@ -1,20 +1,14 @@
 """Converts versions of configurations, events of services, and rollouts to entries of the timeline."""
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.timeline import CONFIG, PODS_FAILING, ROLLOUT, SERVICE, TimelineEntry
-from rollbook_registry.auth.core.identity import format_author
-from rollbook_registry.naming.reports.event_history import ADDRESS_AUTHOR_PREFIX
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.records import ConfigRecord, VersionKey
-    from rollbook_registry.incidents.core.reports import WorkloadEvent
-    from rollbook_registry.naming.reports.event_history import PastEvent
+from rollbook_registry.auth.core.identity import ClientIdentity, format_author
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.records import ConfigRecord, VersionKey
+from rollbook_registry.incidents.core.reports import WorkloadEvent
+from rollbook_registry.naming.reports.event_history import ADDRESS_AUTHOR_PREFIX, PastEvent
 
 _ACTIONS: Final = {
     "instance.offline": "offline",

@@ -1,18 +1,11 @@
 """The rules for undoing a burst of configuration changes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook.phrases import Phrase
-from rollbook_registry.configs.core.records import VersionKey
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.api.timeline import TimelineEntry
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.records import ConfigRecord
+from rollbook_common.api.timeline import TimelineEntry
+from rollbook_registry.configs.core.catalog import ConfigCatalog
+from rollbook_registry.configs.core.records import ConfigRecord, VersionKey
 
 
 def group_versions(burst: list[TimelineEntry]) -> dict[ConfigKey, list[int]]:

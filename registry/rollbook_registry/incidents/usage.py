@@ -6,20 +6,24 @@ periodically notes which services call each other. Each replica knows only its o
 all replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 import msgspec
 
-from rollbook.model.configs import POD_ID_PREFIX
+from rollbook.model.configs import POD_ID_PREFIX, ConfigKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.api.timeline import SUSPECT_SECONDS
 from rollbook_common.program.pacing import run_and_measure
+from rollbook_common.program.pausable_computations import Steps
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.discovery.outage_subscriber_counts import TICKS_PER_ROUND
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.incidents.core.pod_health import PodHealthTable
 from rollbook_registry.incidents.core.reports import (
     Call,
@@ -30,23 +34,16 @@ from rollbook_registry.incidents.core.reports import (
 )
 from rollbook_registry.incidents.core.workloads import WorkloadTracker, list_main_services
 from rollbook_registry.naming.reports.client_health import ClientOrigin, list_instances
-from rollbook_registry.naming.reports.client_services import ClientServices, index_remote_registrations
+from rollbook_registry.naming.reports.client_services import (
+    ClientServices,
+    RemoteRegistrations,
+    index_remote_registrations,
+)
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
+lazy from rollbook_registry.replication.replicator import Replication
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.listener import ConfigListener
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.reports.client_services import RemoteRegistrations
-    from rollbook_registry.replication.replicator import Replication
-
-    _Changes = dict[ConfigKey, tuple[float, list[ConfigListener]]]
-    """The time of each configuration's change, and the listeners that it had then."""
+type _Changes = dict[ConfigKey, tuple[float, list[ConfigListener]]]
+"""The time of each configuration's change, and the listeners that it had then."""
 
 MAX_RELATIONS: Final = 20_000
 """The size limit for the tables of (service, configuration) pairs and of calls. Each takes about 6 MiB."""

@@ -1,10 +1,11 @@
 """The catalog, which assembles the state in ``state/`` and the commands that change it."""
 
-from __future__ import annotations
+from collections.abc import Callable
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from rollbook.model.identifiers import format_instance_key
+from rollbook.model import EntryRef, Instance
+from rollbook.model.identifiers import LeaseId, format_instance_key
+from rollbook.model.records import Override
 from rollbook_common.program.pausable_computations import Steps, finish_steps
 from rollbook_registry.naming.commands.http_instances import HttpInstanceCommands
 from rollbook_registry.naming.commands.operator_leases import OperatorCommands
@@ -19,6 +20,8 @@ from rollbook_registry.naming.commands.superseded_entries import SupersededEntri
 from rollbook_registry.naming.expiry import ExpiryCommands
 from rollbook_registry.naming.model.events import Event, InstanceRegistered
 from rollbook_registry.naming.model.fencing import EndedPods
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import Lease
 from rollbook_registry.naming.model.merge import group_key, make_instance, separate_instance_key
 from rollbook_registry.naming.model.overloads import OverloadHistory
 from rollbook_registry.naming.model.services import ServiceIndex
@@ -32,15 +35,6 @@ from rollbook_registry.naming.state.entry_table import EntryTable
 from rollbook_registry.naming.state.instance_lists import InstanceLists
 from rollbook_registry.naming.state.lease_table import LeaseTable
 from rollbook_registry.naming.state.pending_writes import PendingWrites
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model import EntryRef, Instance
-    from rollbook.model.identifiers import LeaseId
-    from rollbook.model.records import Override
-    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
-    from rollbook_registry.naming.model.leases import Lease
 
 FENCE_CLEANUP_INTERVAL: Final = 60.0
 

@@ -8,11 +8,11 @@ The wheel stores one deadline per lease, and heartbeats never touch it. Instead,
 next one is computed from the lease's last heartbeat.
 """
 
-from __future__ import annotations
+from collections.abc import Iterable, Iterator
 
-from typing import TYPE_CHECKING
-
+from rollbook.model.identifiers import LeaseId
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
+from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 from rollbook_registry.naming.model.events import (
     Event,
     EventReason,
@@ -20,20 +20,13 @@ from rollbook_registry.naming.model.events import (
     LeaseChanged,
     LeaseDeadline,
 )
-from rollbook_registry.naming.model.leases import LeaseKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.containers.timer_wheel import TimerWheel
-    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
-    from rollbook_registry.naming.model.leases import Lease
-    from rollbook_registry.naming.model.overloads import OverloadHistory
-    from rollbook_registry.naming.self_preservation import SelfPreservation
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import Lease, LeaseKind
+from rollbook_registry.naming.model.overloads import OverloadHistory
+from rollbook_registry.naming.self_preservation import SelfPreservation
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
 class ExpiryCommands:

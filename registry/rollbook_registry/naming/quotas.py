@@ -5,18 +5,19 @@ computed only if that estimate does not fit. An instance that is already registe
 it can register again even when a quota is exhausted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import filterfalse
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from rollbook.errors import Problem
-from rollbook.model import Entry, limits
+from rollbook.model import Entry, EntryRef, Instance, limits
+from rollbook.model.identifiers import LeaseId, ServiceKey
+from rollbook.model.records import ServiceSettings
 from rollbook_common.kubernetes.pod_report_format import is_pod_report
 from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, LeaseEntry, is_client_lease_id
 from rollbook_registry.naming.model.merge import group_key
@@ -28,18 +29,11 @@ from rollbook_registry.naming.model.metadata_size import (
     settings_size,
 )
 from rollbook_registry.naming.model.overrides import stops_traffic
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-
-    from rollbook.model import EntryRef, Instance
-    from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook.model.records import ServiceSettings
-    from rollbook_registry.naming.model.record_kinds import Namespace, Override
-    from rollbook_registry.naming.model.services import ServiceIndex
-    from rollbook_registry.naming.state.durable_records import DurableRecords
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.model.record_kinds import Namespace, Override
+from rollbook_registry.naming.model.services import ServiceIndex
+from rollbook_registry.naming.state.durable_records import DurableRecords
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.lease_table import LeaseTable
 
 _MAX_INSTANCE_METADATA: Final = (
     limits.MAX_METADATA_BYTES * WIDE_CHARACTER_BYTES + limits.MAX_METADATA_PAIRS * METADATA_PAIR_BYTES

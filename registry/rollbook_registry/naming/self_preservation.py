@@ -7,17 +7,13 @@ that are confirmed gone do not count toward this budget. Unlike in Eureka, each 
 budget, so self-preservation cannot get stuck (Netflix/eureka#1067, #1073, #1247).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
-from typing import TYPE_CHECKING, NamedTuple
+import random
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Sequence
-
-    from rollbook.model.identifiers import LeaseId
+from rollbook.model.identifiers import LeaseId
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

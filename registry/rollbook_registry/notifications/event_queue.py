@@ -1,18 +1,14 @@
 """Holds the events that are waiting to be sent, and summarizes them. This module performs no I/O."""
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Hashable, Mapping
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.notifications.formats import CHAT_PREFIX, MAX_CHAT_TEXT_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Mapping
 
 MAX_QUEUED_BYTES: Final = 1024 * 1024
 MAX_NAMED_OBJECTS: Final = 3

@@ -1,7 +1,5 @@
 """The requests that receivers of notifications expect, and the errors that they report in their responses."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hmac
@@ -10,11 +8,10 @@ import re
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlencode, urlsplit
 
-if TYPE_CHECKING:
-    from rollbook_registry.notifications.settings import Receiver
+from rollbook_registry.notifications.settings import Receiver
 
 MAX_CHAT_TEXT_BYTES: Final = 2048
 """WeCom's limit, which is the lowest among the chat services."""

@@ -1,13 +1,12 @@
 """Posts selected audit events to a URL. `formats` builds the requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets
 import time
+from collections.abc import AsyncIterator, Mapping
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 import structlog
@@ -19,13 +18,9 @@ from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.notifications import formats
 from rollbook_registry.notifications.event_queue import NotificationQueue, encode_message
+from rollbook_registry.notifications.settings import NotificationSettings, Receiver
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
-
-    from rollbook_registry.notifications.settings import NotificationSettings, Receiver
-    from rollbook_registry.runtime.metrics import MetricsRegistry
+from rollbook_registry.runtime.metrics import MetricsRegistry
 
 log = structlog.get_logger("rollbook.notifications")
 

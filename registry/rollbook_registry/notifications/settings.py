@@ -1,12 +1,11 @@
 """Settings for notifications. They are separate from the sender, which is imported only if it is enabled."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import re
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, get_args
+from typing import Final, NamedTuple, get_args
 from urllib.parse import urlsplit
 
 from rollbook.errors import bad_size, bad_value, missing_value
@@ -16,10 +15,6 @@ from rollbook_common.settings.declarations import setting
 from rollbook_registry.api.http.audit_events import ACTIONS
 from rollbook_registry.auth.audit import AuditResult
 from rollbook_registry.runtime.settings_group import SettingsGroup
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 _ACTIONS_WITHOUT_ROUTE: Final = (
     "client.reconnect config.cancel config.halt config.withdraw login logout pod.remove switch.write "

@@ -1,16 +1,12 @@
 """Collects reports about connected clients from all replicas, or only the local report in standalone mode."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol
 
 import msgspec
 
 from rollbook_registry.configs.core.listener_reports import ListenedConfig
 from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 
 class Replica(Protocol):

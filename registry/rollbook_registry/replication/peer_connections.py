@@ -5,8 +5,6 @@ replicas learn about a new replica when it connects. Host names are resolved on 
 restarted replica usually has a new address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
@@ -15,7 +13,9 @@ import secrets
 import socket
 import ssl
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
 
 import aiohttp
 import structlog
@@ -28,17 +28,12 @@ from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_common.program.pacing import Pacer
 from rollbook_registry.replication.core import peer_handshake
 from rollbook_registry.replication.core.messages import RefusalReason
+from rollbook_registry.replication.core.peer_addresses import PeerAddress
 from rollbook_registry.replication.core.peer_handshake import (
     HandshakeAnswer,
     HandshakeChallenge,
     HandshakeGreeting,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from pathlib import Path
-
-    from rollbook_registry.replication.core.peer_addresses import PeerAddress
 
 MAX_MESSAGE_BYTES: Final = 16 * 1024 * 1024
 """Parts of a full sync are normally at most 256 KiB, but a single large entry can exceed that."""

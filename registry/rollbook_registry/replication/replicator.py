@@ -7,19 +7,24 @@ Writes made in the same event loop iteration are sent as one batch. Replication 
 receives its response before the other replicas have the write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+import random
+from collections.abc import Callable, Collection, Iterable
+from enum import StrEnum
+from typing import Final
 
 import msgspec
 import structlog
+from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from rollbook.errors import Problem
+from rollbook.model import EntryRef
 from rollbook.model.config_responses import PodDeliveries
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
 from rollbook_common.api.installation import SidecarCounts
 from rollbook_common.api.nacos_clients import NacosClientReport
@@ -27,10 +32,19 @@ from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.configs.core.listener_reports import ListeningReport, PodHealthReport
+from rollbook_registry.discovery.outage_detection import OutageState
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
-from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.events import Event, EventReason, LeaseWritten, PodsEnded
+from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
+from rollbook_registry.naming.reports.event_history import ChangeNotice
 from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.replication.core.bootstrap import Readiness, SavedReplicaState
+from rollbook_registry.replication.core.client_queries import Question, Report
 from rollbook_registry.replication.core.distro import DistroProtocol
+from rollbook_registry.replication.core.hybrid_clock import HybridClock
+from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from rollbook_registry.replication.core.membership import choose_instance_checker
 from rollbook_registry.replication.core.messages import (
     MESSAGE_TYPES,
@@ -38,48 +52,28 @@ from rollbook_registry.replication.core.messages import (
     ClientRequest,
     ConfigClientsRequest,
     DeliveriesRequest,
+    LoadReport,
     NacosClientsRequest,
     NotifierRequest,
     OutageUpdate,
     PodHealthRequest,
     Refusal,
+    RefusalReason,
     RejectionsRequest,
     ReplicaRank,
     SidecarsRequest,
     StoreReport,
+    StreamPosition,
     SubscribersRequest,
     UsageRequest,
     decode_peer_message,
     encode_peer_message,
 )
 from rollbook_registry.replication.core.outbox import ClusterEvent
-from rollbook_registry.runtime.availability import OutOfService
+from rollbook_registry.replication.peer_connections import PeerConnections
+from rollbook_registry.runtime.availability import Availability, OutOfService
 from rollbook_registry.runtime.metrics import MetricsRegistry, StaticCounter
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Collection, Iterable
-    from enum import StrEnum
-
-    from prometheus_client import Metric
-
-    from rollbook.model import EntryRef
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook_registry.discovery.outage_detection import OutageState
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.events import Event, EventReason
-    from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
-    from rollbook_registry.naming.reports.event_history import ChangeNotice
-    from rollbook_registry.replication.core.bootstrap import Readiness, SavedReplicaState
-    from rollbook_registry.replication.core.client_queries import Question, Report
-    from rollbook_registry.replication.core.hybrid_clock import HybridClock
-    from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
-    from rollbook_registry.replication.core.messages import LoadReport, RefusalReason, StreamPosition
-    from rollbook_registry.replication.peer_connections import PeerConnections
-    from rollbook_registry.runtime.availability import Availability
-    from rollbook_registry.storage.core.interface import StorePosition
+from rollbook_registry.storage.core.interface import StorePosition
 
 log = structlog.get_logger("rollbook.cluster")
 

@@ -1,11 +1,9 @@
 """Settings for running several replicas."""
 
-from __future__ import annotations
-
 import dataclasses
 import socket
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from rollbook.errors import bad_value, missing_value
 from rollbook_common.settings.declarations import setting
@@ -18,9 +16,6 @@ from rollbook_registry.replication.core.peer_addresses import (
     parse_peer_addresses,
 )
 from rollbook_registry.runtime.settings_group import SettingsGroup
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

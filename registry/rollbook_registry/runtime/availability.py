@@ -1,12 +1,8 @@
 """Whether a registry serves clients, and all the reasons why it may not."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Final
 
 
 class OutOfService(StrEnum):

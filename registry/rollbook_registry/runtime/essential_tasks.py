@@ -7,17 +7,13 @@ the first failure is reported to the `TaskSupervisor`, whose owner shuts the reg
 The supervisor is found through a context variable, so components at any depth can start essential tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
+from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -17,17 +17,14 @@ collection therefore scans the frozen objects too if their number has grown by a
 scan. This limits a leak to a fraction of the heap, and a registry of constant size never pays for the scan.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Final, Literal, Self
+from typing import Final, Literal, Self
 
 import structlog
 
-if TYPE_CHECKING:
-    from rollbook_registry.runtime.metrics import RuntimeMetrics
+from rollbook_registry.runtime.metrics import RuntimeMetrics
 
 log = structlog.get_logger("rollbook.registry")
 

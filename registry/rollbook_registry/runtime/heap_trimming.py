@@ -6,17 +6,13 @@ makes requests up to 10% slower. The pages do become empty, because the historie
 kept in large buffers. See ``naming/containers/packed_log.py``.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from rollbook.model.name_caches import clear_name_caches
 from rollbook_common.program.heap import trim_heap
 from rollbook_common.program.pacing import run_slice
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MIN_REMOVED: Final = 10_000
 """Minimum number of removed instances and services that justifies trimming. They occupy about 15 MiB."""

@@ -5,25 +5,20 @@ handler records the current stack. This is much cheaper than asyncio's debug mod
 usually costs more than running it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from types import FrameType
+from typing import Final, Self
 
 import structlog
 
 from rollbook_registry.runtime.essential_tasks import start_essential_task
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import FrameType
-
-    from rollbook_registry.runtime.metrics import RuntimeMetrics
+from rollbook_registry.runtime.metrics import RuntimeMetrics
 
 log = structlog.get_logger("rollbook.registry")
 

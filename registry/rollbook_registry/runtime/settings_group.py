@@ -5,8 +5,6 @@ one at a time, so each description must make sense without its neighbors. ``form
 ``danger`` warns about the effects of a poor choice.
 """
 
-from __future__ import annotations
-
 from rollbook.errors import bad_value
 
 

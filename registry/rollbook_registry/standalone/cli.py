@@ -5,8 +5,6 @@ readable only by their owner. The import, including its temporary registry on lo
 process then drops root privileges before it opens the public ports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -15,8 +13,9 @@ import os
 import re
 import signal
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 import click
 
@@ -28,9 +27,7 @@ from rollbook_registry.app.cli import EXIT_USAGE, OPTION_GROUPS, serve
 from rollbook_registry.auth.core.user_records import check_username
 from rollbook_registry.standalone import environment, first_import, first_start
 from rollbook_registry.standalone.server import StandaloneServer, StandaloneSettings
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+lazy from rollbook_registry.app import file_checks
 
 DEFAULT_USER_ID: Final = 65532
 
@@ -93,8 +90,6 @@ def _drop_nacos_command(command: click.Command, options: tuple[str, ...]) -> tup
 
 
 def _check_files(nacos: environment.NacosEnvironment, settings: StandaloneSettings) -> None:
-    from rollbook_registry.app import file_checks  # noqa: PLC0415  # not needed by a running registry
-
     logs.configure_logging("error", settings.log_format)
     _print_warnings(nacos, settings, environment.choose_password(nacos, settings))
     first_start.check_mounts(nacos, settings)

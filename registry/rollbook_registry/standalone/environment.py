@@ -1,24 +1,19 @@
 """Translates Nacos properties into settings, and warns about ignored properties and mounts."""
 
-from __future__ import annotations
-
 import itertools
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.identifiers import MAX_PORT
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET
 from rollbook_registry.app.nacos_variables import LOGIN_VARIABLES, find_login_request, parse_switch
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.first_administrator import read_password_file
 from rollbook_registry.standalone.nacos_properties import Property, normalize, read_properties
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from rollbook_registry.app.settings import RegistrySettings
 
 PASSWORD_VARIABLE: Final = "ROLLBOOK_NACOS_ADMIN_PASSWORD"  # noqa: S105  # a variable name, not a secret
 USERNAME_VARIABLE: Final = "ROLLBOOK_NACOS_ADMIN_USERNAME"

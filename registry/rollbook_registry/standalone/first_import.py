@@ -5,8 +5,6 @@ can see a partial import. A marker in the data directory records each completed 
 interrupted has no marker, so the next start repeats it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os
@@ -14,7 +12,7 @@ import re
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -23,10 +21,8 @@ from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_n
 from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_common.program.wording import format_count
 from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.standalone.import_sources import ImportSource, find_sources
-
-if TYPE_CHECKING:
-    from rollbook_registry.app.settings import RegistrySettings
 
 _MAX_WARNINGS: Final = 10
 _RELEVANT_WARNING: Final = re.compile(r"Warning: (?!--group|.*chart value)")

@@ -3,26 +3,21 @@
 An installation that already has a store must keep starting, so it only receives warnings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
 
 import click
 
 from rollbook.errors import Problem
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.standalone import first_import
+from rollbook_registry.standalone.environment import NacosEnvironment
 from rollbook_registry.storage.directory_lock import make_data_directory
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE
 from rollbook_registry.storage.volume_detection import is_on_temporary_volume
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.standalone.environment import NacosEnvironment
 
 _NACOS_CONFIGS: Final = ("derby-data", "config-data", "tenant-config-data", "rocksdata")
 _IMPORT_NAME: Final = re.compile(r"import(?!.*\.done$)|.*\.(zip|sql|sql\.gz)$", re.IGNORECASE)

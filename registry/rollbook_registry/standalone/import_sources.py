@@ -4,13 +4,13 @@ The CLI imports one source at a time, and does not run the SQL scripts in a dire
 separates a mount into the sources that the CLI expects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import re
 import zipfile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import click
 
@@ -24,10 +24,6 @@ from rollbook_common.configs.sql_detection import POSTGRESQL_REASON, SCRIPT_NAME
 from rollbook_common.configs.zip_reader import iter_zip_files
 from rollbook_common.files.text_encoding import decode_text
 from rollbook_registry.standalone.environment import PASSWORD_VARIABLE, USERNAME_VARIABLE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 _NACOS_TABLE: Final = re.compile(rb"\b(?:config_info|tenant_info)\b", re.IGNORECASE)
 _NACOS_ROW: Final = re.compile(

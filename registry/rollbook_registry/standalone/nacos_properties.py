@@ -1,18 +1,16 @@
 """Collects the properties that Nacos would read from Java options, variables, and mounted files."""
 
-from __future__ import annotations
-
 import itertools
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+lazy import yaml
 
 from rollbook.errors import Problem
 from rollbook.parsers.properties_parser import parse_properties
 from rollbook_common.files.text_encoding import decode_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
 
 _DIRECTORIES: Final = ("init.d", "conf")
 _EXTENSIONS: Final = ("properties", "yml", "yaml")
@@ -95,8 +93,6 @@ def _parse(source: str, text: str) -> list[Property]:
             return [Property(name, value, source) for name, value in parse_properties(text).items()]
         except ValueError as error:
             raise Problem("bad_value", f"cannot read {source}: {error}") from None
-    import yaml  # noqa: PLC0415  # rarely needed
-
     try:
         documents = list(yaml.load_all(text, yaml.BaseLoader))
     except yaml.YAMLError:

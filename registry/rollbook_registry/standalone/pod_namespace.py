@@ -1,7 +1,5 @@
 """Finds the suffix of short Service names, such as ``nacos.staging``, if it is safe from DNS rebinding."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,28 +1,23 @@
 """A registry that is compatible with the health checks and wait scripts that were written for Nacos."""
 
-from __future__ import annotations
-
 import dataclasses
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import click
 from aiohttp import web
 
 from rollbook_common.program.wording import format_count
+from rollbook_registry.api.declarations.route_types import Route
 from rollbook_registry.api.serving.middleware import ERROR_ENCODERS_KEY, make_problem_response
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.authenticator import Authenticator
 from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
 from rollbook_registry.console.lazy_loading import wants_html
+from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 from rollbook_registry.standalone.pod_namespace import find_private_suffixes
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook_registry.api.declarations.route_types import Route
-    from rollbook_registry.auth.authenticator import Authenticator
-    from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 
 _LANDING_PAGE: Final = (
     '<!doctype html><meta http-equiv="refresh" content="0; url=/console"><title>Rollbook</title>'

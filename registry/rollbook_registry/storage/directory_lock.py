@@ -1,18 +1,14 @@
 """Prevents two processes from using the same data directory."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
 
 from rollbook_common.files.durable_files import PRIVATE_FILE_MODE
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 LOCK_FILE_NAME: Final = "lock"
 _NESTED_FILE_NAME: Final = "the records are encrypted; this directory keeps older versions from starting"

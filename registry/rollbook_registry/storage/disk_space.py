@@ -1,12 +1,8 @@
 """Keeps expendable files from filling the volume that the registry needs for its own writes."""
 
-from __future__ import annotations
-
 import shutil
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
+from typing import Final
 
 MIB: Final = 1024 * 1024
 RESERVED_BYTES: Final = 48 * MIB

@@ -4,15 +4,11 @@ A dry run executes the same code as a real request, so it performs the same vali
 write to the store, `end_dry_run` raises an exception that unwinds the request to `begin_dry_run`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
+from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Any
 
 _task: ContextVar[asyncio.Task[Any] | None] = ContextVar("dry_run", default=None)
 

@@ -6,13 +6,13 @@ and replicas with different files do not compete. Existing records keep their ke
 again or `rollbook-records reencrypt` rewrites them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Final
 
 import msgspec
 import structlog
@@ -26,6 +26,7 @@ from rollbook_registry.storage.core.encryption import (
     RESERVED_KEYS,
     STATE_KEY,
     EncryptionState,
+    KeyRing,
     parse_keys_file,
     read_key_id,
 )
@@ -34,12 +35,6 @@ from rollbook_registry.storage.disk_space import MOVE_LEFTOVER_PATTERNS
 from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from rollbook_registry.storage.core.encryption import KeyRing
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -6,21 +6,16 @@ Only a successful probe clears a failure. Client requests are not a reliable sig
 read or a deletion can succeed on a store that still rejects other writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import structlog
 
 from rollbook.backoff import compute_backoff
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook_registry.storage.core.interface import StoreOutcome
+from rollbook_registry.storage.core.interface import StoreOutcome
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -1,14 +1,10 @@
 """Distinguishes automatically generated records from user data."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE
 from rollbook_registry.storage.core.encryption import RESERVED_KEYS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 CLAIM_KEY: Final = f"namespace/{CLAIM_NAMESPACE}"
 """The record in which an operator claims the registry for its Kubernetes cluster."""

@@ -1,17 +1,10 @@
 """Prometheus metrics for the record store."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from rollbook_common.api.store_failures import EtcdSpace
-from rollbook_registry.storage.core.interface import StoreOutcome, StoreState
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.runtime.metrics import MetricsRegistry
-    from rollbook_registry.storage.core.interface import RecordStore
+from rollbook_registry.runtime.metrics import MetricsRegistry
+from rollbook_registry.storage.core.interface import RecordStore, StoreOutcome, StoreState
 
 
 def make_outcome_counter(registry: MetricsRegistry) -> Callable[[StoreOutcome], None]:

@@ -8,12 +8,12 @@ what each side has changed since. It is stored in extra tables of the database, 
 when the file is renamed or copied and never applies to a different file. The registry ignores these tables.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 import xxhash
@@ -24,10 +24,6 @@ from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcom
 from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
 from rollbook_registry.storage.generated_records import IDENTITY_KEY, are_all_generated
 from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-    from pathlib import Path
 
 _MARKER_START: Final = b"The durable records of this registry are stored in "
 _MARKER_END: Final = "\nDo not delete this file. It prevents a registry from starting here without them.\n"

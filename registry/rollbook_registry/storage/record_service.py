@@ -5,28 +5,21 @@ replica made it, and only then are the listeners notified. All replicas therefor
 the same order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from typing import Final, NamedTuple, cast
 
 import structlog
 
 from rollbook.errors import Problem
 from rollbook_registry.runtime.availability import Availability
-from rollbook_registry.storage.core.codec import UnreadableRecord
-from rollbook_registry.storage.core.interface import KeyChange, StoreState
+from rollbook_registry.storage.core.codec import RecordCodec, UnreadableRecord
+from rollbook_registry.storage.core.interface import KeyChange, RecordStore, StoreState
+from rollbook_registry.storage.core.record_kind import RecordChange
 from rollbook_registry.storage.dry_run import end_dry_run
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
 from rollbook_registry.storage.store_identity import IdentityTracker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator, Sequence
-
-    from rollbook_registry.storage.core.codec import RecordCodec
-    from rollbook_registry.storage.core.interface import RecordStore
-    from rollbook_registry.storage.core.record_kind import RecordChange
 
 log = structlog.get_logger("rollbook.records")
 

@@ -1,7 +1,5 @@
 """Settings for the data directory and etcd."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from urllib.parse import urlsplit

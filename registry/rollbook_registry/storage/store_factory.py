@@ -7,21 +7,16 @@ to open if the records are known to be in another (see `wrong_store_guard`).
 The etcd store is imported only when it is needed, which saves memory.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping, Sequence
 
 from rollbook.errors import Problem
-from rollbook_registry.storage.core.interface import RecordStore, check_batch
+from rollbook_registry.storage.core.interface import KeyChange, RecordStore, StoreOutcome, check_batch
+from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE, SqliteStore, check_records_moved
 from rollbook_registry.storage.wrong_store_guard import EtcdLocationCheck, check_start_without_etcd
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from rollbook_registry.storage.core.interface import KeyChange, StoreOutcome
-    from rollbook_registry.storage.settings import StorageSettings
+lazy from rollbook_registry.storage.etcd.space_monitor import SpacePolicy
+lazy from rollbook_registry.storage.etcd.store import EtcdStore
 
 
 def make_store(
@@ -46,9 +41,6 @@ def make_store(
 def _make_etcd_store(
     settings: StorageSettings, count_outcome: Callable[[StoreOutcome], None], ordinal: int
 ) -> RecordStore:
-    from rollbook_registry.storage.etcd.space_monitor import SpacePolicy  # noqa: PLC0415  # saves memory
-    from rollbook_registry.storage.etcd.store import EtcdStore  # noqa: PLC0415  # saves memory
-
     return EtcdStore(
         settings.etcd_access,
         prefix=settings.etcd_prefix,
@@ -65,8 +57,6 @@ def _make_etcd_store(
 
 def make_etcd_store_without_copy(settings: StorageSettings) -> RecordStore:
     """Return an etcd store that only reads and writes records, and does not use the data directory."""
-    from rollbook_registry.storage.etcd.store import EtcdStore  # noqa: PLC0415  # saves memory
-
     return EtcdStore(
         settings.etcd_access,
         prefix=settings.etcd_prefix,

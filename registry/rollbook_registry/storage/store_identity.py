@@ -12,12 +12,12 @@ After a move, the old store and the new store have the same ID. To tell them apa
 when it received its records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -25,17 +25,11 @@ from rollbook.errors import Problem
 from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.availability import OutOfService
-from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.core.codec import UnreadableRecord
+from rollbook_registry.storage.core.interface import KeyChange, RecordStore
 from rollbook_registry.storage.generated_records import IDENTITY_KEY, is_generated
 from rollbook_registry.storage.move_state import describe_etcd
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from pathlib import Path
-
-    from rollbook_registry.storage.core.codec import UnreadableRecord
-    from rollbook_registry.storage.core.interface import RecordStore
-    from rollbook_registry.storage.settings import StorageSettings
+from rollbook_registry.storage.settings import StorageSettings
 
 EVIDENCE_FILE: Final = "installation"
 MAX_INSTALLATIONS: Final = 64

@@ -6,18 +6,12 @@ new records. Its key identifies the input, so repeating the same import removes 
 file removes it only with ``--replace``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 
-from rollbook_registry.storage.core.record_kind import RecordKind
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.core.record_kind import RecordChange, RecordKind
 
 
 class ImportMarker(msgspec.Struct, frozen=True):

@@ -1,7 +1,5 @@
 """Detects a data directory that survives a restart of the container but not its replacement."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final, NamedTuple

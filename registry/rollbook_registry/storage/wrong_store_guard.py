@@ -10,19 +10,20 @@ An existing directory can lack the marker and the baseline of its move (see `mov
 checks rely on the renamed database, the local copy of etcd, and on which of the files was written last.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 import structlog
 
 from rollbook_registry.storage.core.encryption import RESERVED_KEYS
-from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome, StoreState
+from rollbook_registry.storage.core.interface import RecordStore, StoreOpenError, StoreOutcome, StoreState
 from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
 from rollbook_registry.storage.generated_records import IDENTITY_KEY, is_generated
 from rollbook_registry.storage.move_state import (
+    DatabaseSummary,
     describe_etcd,
     digest_value,
     moved_path,
@@ -30,15 +31,8 @@ from rollbook_registry.storage.move_state import (
     summarize_database,
     write_marker,
 )
+from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE, SqliteStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from rollbook_registry.storage.core.interface import RecordStore
-    from rollbook_registry.storage.move_state import DatabaseSummary
-    from rollbook_registry.storage.settings import StorageSettings
 
 log = structlog.get_logger("rollbook.registry")
 

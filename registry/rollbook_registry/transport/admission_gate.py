@@ -1,18 +1,14 @@
 """Runs the admission queue (see `core.admission`) on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
+import socket
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from rollbook.model.identifiers import unmap_ipv4
 from rollbook_registry.transport.core.admission import AdmissionQueue
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Callable
 
 MAX_PROBE_ADDRESSES: Final = 16
 

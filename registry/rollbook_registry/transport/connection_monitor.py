@@ -5,10 +5,9 @@ could therefore hold a connection forever. The monitor closes such connections i
 avoids a timer per request.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 import structlog
@@ -16,6 +15,7 @@ from aiohttp import web
 
 from rollbook.clock import StallAwareClock
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem
+from rollbook_common.net.aiohttp_internals import ParserError
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.transport.admission_gate import AdmissionGate
 from rollbook_registry.transport.core.admission import MAX_WAITING
@@ -28,14 +28,9 @@ from rollbook_registry.transport.core.connection_limits import (
 )
 from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
 from rollbook_registry.transport.long_urls import LINE_LIMITS, UrlBudget
+from rollbook_registry.transport.metrics import TransportMetrics
+from rollbook_registry.transport.settings import TransportSettings
 from rollbook_registry.transport.wrong_protocols import WrongProtocolLog
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_common.net.aiohttp_internals import ParserError
-    from rollbook_registry.transport.metrics import TransportMetrics
-    from rollbook_registry.transport.settings import TransportSettings
 
 log = structlog.get_logger("rollbook.connections")
 

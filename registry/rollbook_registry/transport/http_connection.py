@@ -8,31 +8,25 @@ Within an event loop iteration, the registry handles all requests first, then wr
 pushes changes to subscribers.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
 import msgspec
 import structlog
+from aiohttp import web
 
-from rollbook.errors import PROBLEM_CONTENT_TYPE
+from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem
 from rollbook_common.net.aiohttp_internals import AiohttpConnection, ParserError, get_request_protocol
-from rollbook_common.net.http_fast_path import FastPathConnection
-from rollbook_registry.transport.connection_monitor import LINGER_TIMEOUT, MonitoredConnection
+from rollbook_common.net.http_fast_path import FastPathConnection, FastPathParser, FastPathRequest
+from rollbook_registry.transport.connection_monitor import (
+    LINGER_TIMEOUT,
+    ConnectionMonitor,
+    MonitoredConnection,
+)
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.long_urls import RequestLineReader
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from typing import Any
-
-    from aiohttp import web
-
-    from rollbook.errors import Problem
-    from rollbook_common.net.http_fast_path import FastPathParser, FastPathRequest
-    from rollbook_registry.transport.connection_monitor import ConnectionMonitor
-    from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
 log = structlog.get_logger("rollbook.connections")
 

@@ -1,11 +1,11 @@
 """Opens the HTTP and session ports, optionally with TLS, and serves them with monitored connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
-from typing import TYPE_CHECKING, Final, cast
+import socket
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final, cast
 
 import msgspec
 from aiohttp import web
@@ -13,25 +13,21 @@ from aiohttp import web
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.net.aiohttp_internals import override_remote_address
 from rollbook_common.net.browser_origin import is_allowed_host
-from rollbook_common.net.http_fast_path import FastPathParser
-from rollbook_registry.transport.connection_monitor import LINGER_TIMEOUT, MAX_HEADERS
+from rollbook_common.net.http_fast_path import FastPathParser, FastPathRequest
+from rollbook_registry.transport.admission_gate import AdmissionGate
+from rollbook_registry.transport.connection_monitor import (
+    LINGER_TIMEOUT,
+    MAX_HEADERS,
+    ConnectionMonitor,
+    MonitoredConnection,
+)
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
-from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR
+from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR, TrustedProxies
 from rollbook_registry.transport.http_connection import RegistryAiohttpConnection, RegistryHttpConnection
 from rollbook_registry.transport.long_urls import MAX_LINE_BYTES
+from rollbook_registry.transport.settings import TransportSettings
 from rollbook_registry.transport.sockets import SocketAcceptor, open_listeners
-from rollbook_registry.transport.tls import HTTP_1, HTTP_2, TlsAcceptor
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
-
-    from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.transport.admission_gate import AdmissionGate
-    from rollbook_registry.transport.connection_monitor import ConnectionMonitor, MonitoredConnection
-    from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
-    from rollbook_registry.transport.settings import TransportSettings
-    from rollbook_registry.transport.tls import ServerCertificateFiles
+from rollbook_registry.transport.tls import HTTP_1, HTTP_2, ServerCertificateFiles, TlsAcceptor
 
 LISTEN_BACKLOG: Final = 4096
 """The backlog is large because all clients reconnect at the same time after a restart."""

@@ -8,15 +8,11 @@ aiohttp parses the request line, and is put back when the request is created. Th
 response, which frees the memory.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from rollbook.errors import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 MAX_LINE_BYTES: Final = 8190
 """Maximum size of a header or a path. It also limits the URL on routes that do not accept long URLs."""

@@ -1,11 +1,6 @@
 """Prometheus metrics for client connections."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from rollbook_registry.runtime.metrics import MetricsRegistry
+from rollbook_registry.runtime.metrics import MetricsRegistry
 
 
 class TransportMetrics:

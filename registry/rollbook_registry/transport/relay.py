@@ -1,19 +1,13 @@
 """Presents the bytes that a sidecar relays over a WebSocket as an ordinary connection."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable
+from typing import Any
 
 from aiohttp import WSCloseCode
 
 from rollbook_common.net.nacos_relay import APPLICATION_CLOSED, MAX_CHUNK_BYTES
-from rollbook_registry.transport.websocket import BINARY_OPCODE, encode_websocket_frame
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rollbook_registry.transport.websocket import ServerWebSocket
+from rollbook_registry.transport.websocket import BINARY_OPCODE, ServerWebSocket, encode_websocket_frame
 
 
 class RelayLostError(ConnectionError):

@@ -1,7 +1,5 @@
 """Settings for ports, TLS, connection limits, and timeouts."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import socket

@@ -5,18 +5,14 @@ immediately. This module accepts connections itself, so that they can wait for a
 first byte can decide between TLS and plaintext.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import socket
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Final
 
 import structlog
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
 
 log = structlog.get_logger("rollbook.connections")
 

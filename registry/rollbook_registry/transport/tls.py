@@ -4,28 +4,24 @@ The certificate is reloaded when its files change, so renewing it requires no re
 and plaintext connections and tells them apart by their first byte, which lets clients move to TLS gradually.
 """
 
-from __future__ import annotations
-
 import asyncio
+import socket
 import ssl
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 import structlog
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives.hashes import SHA256
 
 from rollbook.errors import Problem
 from rollbook_common.files.text_encoding import check_pem_encoding
 from rollbook_common.net.tls import FileReloader, ValidityPeriod, find_certificates, read_validity_period
+from rollbook_registry.transport.connection_monitor import MonitoredConnection
 from rollbook_registry.transport.sockets import attach_protocol, detect_tls
 from rollbook_registry.transport.tls_transport import start_tls
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from rollbook_registry.transport.connection_monitor import MonitoredConnection
-
 
 log = structlog.get_logger("rollbook.connections")
 
@@ -91,9 +87,6 @@ class ServerCertificateFiles:
         return found
 
     def _load_server_certificate(self) -> ServerCertificate:
-        from cryptography import x509  # noqa: PLC0415  # uses 9 MiB, so load it only for TLS
-        from cryptography.hazmat.primitives.hashes import SHA256  # noqa: PLC0415
-
         chain = _read_pem_file(CERTIFICATE_FLAG, self._certificate_file)
         try:
             leaf = x509.load_pem_x509_certificate(chain)

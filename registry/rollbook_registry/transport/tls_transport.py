@@ -8,19 +8,15 @@ Buffering and flow control are left to the TCP transport, except that large data
 the client reads it. Many connections can share the plaintext, but each would need its own encrypted copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
+import socket
 import ssl
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, cast
+from collections.abc import Iterable
+from typing import Any, Final, cast
 
 from rollbook_registry.transport.sockets import attach_protocol
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Iterable
 
 _SLICE_BYTES: Final = 4096
 """Data passes through OpenSSL's memory buffers in slices of this size, because those buffers never shrink."""

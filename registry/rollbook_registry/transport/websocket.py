@@ -9,11 +9,10 @@ The previous protocol is still notified of flow control and disconnection, so th
 timeouts continue to work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from collections.abc import Callable, Iterable
+from typing import Any, Final, Protocol, cast
 
 import structlog
 from aiohttp import WebSocketError, WSCloseCode, WSMsgType, web
@@ -27,9 +26,6 @@ from rollbook_common.net.aiohttp_internals import (
     is_writing_paused,
     make_frame_reader,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 log = structlog.get_logger("rollbook.connections")
 

@@ -4,19 +4,14 @@ Such a client cannot read an error response, so the registry's log is the only p
 Other invalid input is not reported, because port scanners and health checks would fill the log with it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import structlog
 
 from rollbook_common.program.log_throttle import LogThrottle
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.transport.core.connection_limits import HttpPortKind
-    from rollbook_registry.transport.metrics import TransportMetrics
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
+from rollbook_registry.transport.metrics import TransportMetrics
 
 log = structlog.get_logger("rollbook.connections")
 

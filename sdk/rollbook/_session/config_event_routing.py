@@ -4,21 +4,15 @@ Callers that watch the same configuration share one subscription and one parsed 
 reference-counted and ends when the last caller stops using it.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from rollbook import events, protocol
 from rollbook._last_valid_config import SharedConfig, is_temporary
+from rollbook._session.core.state import SessionState
 from rollbook.errors import Problem
+from rollbook.model.config_versions import ConfigRef, ConfigVersion
 from rollbook.model.limits import MAX_REPORTED_CONFIGS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook._session.core.state import SessionState
-    from rollbook.model.config_versions import ConfigRef, ConfigVersion
 
 log = logging.getLogger("rollbook.client")
 

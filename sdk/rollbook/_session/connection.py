@@ -5,17 +5,21 @@ connected, three tasks drive the session state machine: a reader, a writer and a
 exits, the other two are canceled and the next connection attempt begins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
 import logging
+import random
 import secrets
-from typing import TYPE_CHECKING, Final
+import ssl
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final
 from urllib.parse import urlencode
 
+lazy import aiohttp
+
 from rollbook import timeouts
+from rollbook._session.core.state import SessionState
 from rollbook._waiters_and_coalescing import ChangeNotifier
 from rollbook.backoff import compute_backoff
 from rollbook.clock import StallAwareClock
@@ -25,16 +29,8 @@ from rollbook.net import websocket
 from rollbook.net.outage_causes import OutageCauses
 from rollbook.net.registry_address import make_authorization_header
 from rollbook.net.tls_context import choose_system_context
-from rollbook.protocol import BOOT_HEADER, CLIENT_HEADER, FOLLOWS_SPLITS_HEADER
-
-if TYPE_CHECKING:
-    import random
-    import ssl
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
-
-    from rollbook._session.core.state import SessionState
-    from rollbook.net.websocket import ClientWebSocket
-    from rollbook.protocol import FrameCodec
+from rollbook.net.websocket import ClientWebSocket
+from rollbook.protocol import BOOT_HEADER, CLIENT_HEADER, FOLLOWS_SPLITS_HEADER, FrameCodec
 
 type TokenSource = Callable[[], str | Awaitable[str | None] | None]
 
@@ -168,9 +164,6 @@ class RegistryConnection:
         """
         if not self._is_running:
             raise ConnectionError("the client is not running")
-        # Imported lazily because aiohttp uses a lot of memory.
-        import aiohttp  # noqa: PLC0415
-
         tls = self._get_tls_context() or choose_system_context(url)
         async with asyncio.timeout(timeout), aiohttp.ClientSession() as http:
             headers = await self._make_identity_headers() | (headers or {})

@@ -1,23 +1,18 @@
 """Tracks a client's subscriptions to services and patterns, and routes session events to them."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
 from rollbook import events
+from rollbook._session.core.state import SessionState
 from rollbook._waiters_and_coalescing import SubscriptionState
+from rollbook.balance import Surroundings
 from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
+from rollbook.patterns import Pattern
+from rollbook.service_view import ServiceView
 from rollbook.subscription import Matching, Subscription
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook._session.core.state import SessionState
-    from rollbook.balance import Surroundings
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.patterns import Pattern
-    from rollbook.service_view import ServiceView
 
 log = logging.getLogger("rollbook.client")
 

@@ -9,8 +9,6 @@ they need once per list. Lists are immutable tuples, which means that an identit
 change.
 """
 
-from __future__ import annotations
-
 from rollbook.balance.balancer import Balancer
 from rollbook.balance.consistent_hash import ConsistentHash
 from rollbook.balance.feedback import Feedback

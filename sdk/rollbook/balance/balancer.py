@@ -5,16 +5,15 @@ strategies need no special support for these features. It caches the adjusted li
 an ejection starts or ends, or slow start reaches its next step.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
 from rollbook.balance.random_choice import WeightedRandom
 from rollbook.balance.retries import RetryPicker
-from rollbook.balance.strategies import DEFAULT_STRATEGY, strategy
+from rollbook.balance.strategies import DEFAULT_STRATEGY, Strategy, Surroundings, strategy
 from rollbook.balance.subsets import SubsetStrategy, admit_by_subset, list_retry_targets
 from rollbook.balance.weights import (
     SlowStart,
@@ -23,17 +22,10 @@ from rollbook.balance.weights import (
     replace_weights,
 )
 from rollbook.errors import Problem
-from rollbook.model.balancing_settings import DEFAULT_BALANCING
-from rollbook.model.traffic_split import divide_instances
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook.balance.strategies import Strategy, Surroundings
-    from rollbook.model import Instance
-    from rollbook.model.balancing_settings import Balancing
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook.model.traffic_split import Subset
+from rollbook.model import Instance
+from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
+from rollbook.model.identifiers import InstanceKey
+from rollbook.model.traffic_split import Subset, divide_instances
 
 log = logging.getLogger("rollbook.balance")
 

@@ -9,23 +9,17 @@ share of in-flight requests (V. Mirrokni, M. Thorup, M. Zadimoghaddam, "Consiste
 Loads", 2016).
 """
 
-from __future__ import annotations
-
 import bisect
 import math
-from typing import TYPE_CHECKING, Final
+import random
+from collections.abc import Collection
+from typing import Final
 
 import xxhash
 
-from rollbook.balance.feedback import InFlightRequests
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Collection
-
-    from rollbook.balance.feedback import Feedback
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
+from rollbook.balance.feedback import Feedback, InFlightRequests
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
 
 POINTS_PER_INSTANCE: Final = 64
 """Ring points for an instance of average weight. This keeps shares accurate to about one eighth."""

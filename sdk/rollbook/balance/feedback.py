@@ -5,19 +5,15 @@ as in Finagle's ``PeakEwma``: a slow response raises the estimate immediately, f
 gradually, and the result is scaled by the number of in-flight requests.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from rollbook.balance.outlier_detection import Outliers
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
+from rollbook.balance.outlier_detection import Outliers
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
 
 DECAY_SECONDS: Final = 10.0
 """Time for the weight of a measurement to decay to 1/e. The value is Finagle's default."""

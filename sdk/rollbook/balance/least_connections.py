@@ -5,19 +5,12 @@ keeps a caller that sends one request at a time from always picking the same ins
 instance that has been busy for a long time does not make up for the turns that it missed.
 """
 
-from __future__ import annotations
-
 import heapq
-from typing import TYPE_CHECKING
+import random
 
-from rollbook.balance.feedback import InFlightRequests
-
-if TYPE_CHECKING:
-    import random
-
-    from rollbook.balance.feedback import Feedback
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
+from rollbook.balance.feedback import Feedback, InFlightRequests
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
 
 
 class LeastConnections:

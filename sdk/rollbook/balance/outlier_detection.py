@@ -9,16 +9,12 @@ An instance that appears to be hung is ejected on its first failure. That ejecti
 cause may have been a single slow request.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
 
 
 class Rules(NamedTuple):

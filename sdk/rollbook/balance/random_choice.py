@@ -5,20 +5,16 @@ trade-off is that an instance can receive much more than its share over a small 
 Steger, "Balls into Bins", 1998).
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import math
-from typing import TYPE_CHECKING, Final
+import random
+from collections.abc import Callable, Collection
+from typing import Final
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Collection
-
-    from rollbook.balance.feedback import Feedback
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
+from rollbook.balance.feedback import Feedback
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
 
 RESPONSE_TIME_REFRESH_SECONDS: Final = 1.0
 

@@ -4,18 +4,13 @@ Sharing one rotation would be harmful. With one healthy and one broken instance,
 healthy instance's turn, so every first attempt would go to the broken instance.
 """
 
-from __future__ import annotations
-
 import heapq
-from typing import TYPE_CHECKING
+import random
+from collections.abc import Collection
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Collection
-
-    from rollbook.balance.strategies import Strategy
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
+from rollbook.balance.strategies import Strategy
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
 
 
 class RetryPicker:

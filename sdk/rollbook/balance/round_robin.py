@@ -4,17 +4,13 @@ Both strategies preserve their position when the instance list changes, so that 
 the instances at the start of the list.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
-from typing import TYPE_CHECKING, Final
+import random
+from typing import Final
 
-if TYPE_CHECKING:
-    import random
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
 
 
 def _get_instance_key(instance: Instance) -> InstanceKey:

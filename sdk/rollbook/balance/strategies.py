@@ -4,11 +4,11 @@ Other packages can add strategies through the ``rollbook.balancers`` entry point
 a strategy name to a factory that takes a :class:`Surroundings` object and returns a :class:`Strategy`.
 """
 
-from __future__ import annotations
-
 import functools
-import importlib
-from typing import TYPE_CHECKING, Final, Protocol
+import random
+from collections.abc import Callable
+from typing import Final, Protocol
+lazy from importlib.metadata import EntryPoint, entry_points
 
 from rollbook.balance.consistent_hash import ConsistentHash
 from rollbook.balance.feedback import Feedback
@@ -16,13 +16,7 @@ from rollbook.balance.least_connections import LeastConnections
 from rollbook.balance.random_choice import PowerOfTwoChoices, Random, ResponseTime, WeightedRandom
 from rollbook.balance.round_robin import RoundRobin, SmoothWeightedRoundRobin
 from rollbook.errors import Problem, bad_value
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-    from importlib.metadata import EntryPoint
-
-    from rollbook.model import Instance
+from rollbook.model import Instance
 
 STRATEGY_ENTRY_POINT_GROUP: Final = "rollbook.balancers"
 
@@ -126,8 +120,7 @@ def check_strategy(name: str, field: str = "strategy") -> str:
 @functools.cache
 def _find_installed_strategies() -> dict[str, EntryPoint]:
     # Scanning package metadata takes milliseconds, so it is deferred until a name is not built in.
-    metadata = importlib.import_module("importlib.metadata")
-    return {point.name: point for point in metadata.entry_points(group=STRATEGY_ENTRY_POINT_GROUP)}
+    return {point.name: point for point in entry_points(group=STRATEGY_ENTRY_POINT_GROUP)}
 
 
 @functools.cache

@@ -3,25 +3,18 @@
 Adjusted weights would not be enough, because some strategies ignore weights and others react to load.
 """
 
-from __future__ import annotations
-
 import itertools
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
 
 from rollbook.balance.consistent_hash import ConsistentHash, hash_to_ring
 from rollbook.balance.random_choice import draw_index
 from rollbook.balance.retries import RetryPicker
-from rollbook.balance.strategies import STRATEGIES
+from rollbook.balance.strategies import STRATEGIES, Strategy, Surroundings
 from rollbook.balance.weights import Weighed
-from rollbook.model.traffic_split import divide_traffic, find_fallback, list_percentages
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
-
-    from rollbook.balance.strategies import Strategy, Surroundings
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook.model.traffic_split import Subset
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
+from rollbook.model.traffic_split import Subset, divide_traffic, find_fallback, list_percentages
 
 _GOLDEN_RATIO: Final = (5**0.5 - 1) / 2
 """Steps of this size cover the unit interval evenly, so even a few picks closely follow the percentages."""

@@ -4,21 +4,16 @@ Each adjustment passes the strategy copies of the instances with modified weight
 the original instance.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
 
 import msgspec
 
 from rollbook.balance.retries import RetryPicker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
-
-    from rollbook.balance.strategies import Strategy
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
+from rollbook.balance.strategies import Strategy
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
 
 MIN_SLOW_START_SHARE: Final = 0.1
 """Fraction of its weight that a new instance starts with."""

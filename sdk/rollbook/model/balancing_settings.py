@@ -1,7 +1,5 @@
 """Load balancing settings, which can be set for a service, a caller or a single pick."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Annotated, Final

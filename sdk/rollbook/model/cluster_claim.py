@@ -4,8 +4,6 @@ The claim is stored as the description of a reserved Rollbook namespace, and the
 with the ID of its cluster.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 CLAIM_NAMESPACE: Final = "_kubernetes-cluster"

@@ -1,7 +1,5 @@
 """Validates a configuration's content, which must be UTF-8 text that is neither too large nor blank."""
 
-from __future__ import annotations
-
 import codecs
 
 from rollbook.errors import Problem

@@ -1,17 +1,13 @@
 """Validates the details that are published with a configuration, such as its type, description and tags."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook.errors import bad_value
 from rollbook.model.configs import CONFIG_TYPES
 from rollbook.model.limits import MAX_DESCRIPTION_LENGTH, check_length
 from rollbook.phrases import Phrase
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 MAX_DETAIL_LENGTHS: Final = {
     "description": MAX_DESCRIPTION_LENGTH,

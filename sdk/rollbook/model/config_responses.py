@@ -3,8 +3,6 @@
 The compatibility rules in :mod:`rollbook_common.api.responses` also apply to these types.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,10 +1,9 @@
 """The keys, tags, types and HTTP headers of configurations, and the rules for their names."""
 
-from __future__ import annotations
-
 import hashlib
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 from rollbook.caches import bounded_cache
 from rollbook.errors import bad_size, bad_value
@@ -17,9 +16,6 @@ from rollbook.model.identifiers import (
     check_namespace,
 )
 from rollbook.phrases import Phrase
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 MAX_TAG_LENGTH: Final = 16
 _ACCEPTED_TAG: Final = Phrase("1 to %(limit)s letters, digits, '-', '_', '.' or ':'", limit=MAX_TAG_LENGTH)

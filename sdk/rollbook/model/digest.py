@@ -4,17 +4,12 @@ Digests are part of the wire protocol, so the algorithm must never change. For t
 include an instance's ``pod_zone``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import msgspec
 import xxhash
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import Instance
+from rollbook.model import Instance
 
 _encode_digest_input = msgspec.msgpack.Encoder().encode
 

@@ -4,8 +4,6 @@ The limits come from the Nacos Open API guide, so that any registration that Nac
 The only exception is that names cannot contain ``/``, because they are used in URL paths.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import ipaddress

@@ -5,9 +5,8 @@ endpoint into an :class:`Instance`, which is what subscribers receive. The SDK a
 validation functions, so the SDK can reject an invalid entry before sending it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
 import msgspec
 
@@ -21,9 +20,6 @@ from rollbook.model.identifiers import (
     ServiceKey,
 )
 from rollbook.phrases import Phrase
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 # Per-instance timeouts are stored in the metadata, in milliseconds, under the keys that Nacos clients use
 # (com.alibaba.nacos.api.naming.PreservedMetadataKeys).

@@ -1,7 +1,5 @@
 """Size limits that apply to all APIs. An error caused by a limit includes the limit's value."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rollbook import selector

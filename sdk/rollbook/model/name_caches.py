@@ -3,15 +3,10 @@
 After a mass removal, their entries would keep the memory pages of the removed instances in use.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator
+from typing import Final
 
 from rollbook.caches import bounded_cache
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
 
 _cache_clearers: Final[list[Callable[[], None]]] = []
 

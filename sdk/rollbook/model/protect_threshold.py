@@ -3,16 +3,10 @@
 At the protection threshold, so few instances are healthy that callers also use the unhealthy ones.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
 from rollbook.model.identifiers import NO_PORT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from rollbook.model.instances import Instance
+from rollbook.model.instances import Instance
 
 
 def reaches_threshold(*, healthy: int, total: int, threshold: float) -> bool:

@@ -1,7 +1,5 @@
 """The service settings that control how sidecars proxy requests to the service."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

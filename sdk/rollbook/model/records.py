@@ -1,10 +1,9 @@
 """Data models for the durable records that the registry exchanges with the operator and the CLI."""
 
-from __future__ import annotations
-
 import math
 import re
-from typing import TYPE_CHECKING, Annotated, Final, Literal, get_args
+from collections.abc import Mapping
+from typing import Annotated, Final, Literal, get_args
 
 import msgspec
 
@@ -14,12 +13,8 @@ from rollbook.model.balancing_settings import Balancing, check_balancing
 from rollbook.model.instances import RESOURCE_METADATA_KEY as RESOURCE_METADATA_KEY  # noqa: PLC0414
 from rollbook.model.limits import check_fraction, check_length
 from rollbook.model.proxy_settings import ProxySettings, check_proxy_settings
+from rollbook.model.traffic_split import Subset
 from rollbook.phrases import Phrase, gettext_noop
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook.model.traffic_split import Subset
 
 EPOCH_HEADER: Final = "Rollbook-Epoch"
 """Carries the operator's epoch, which lets the registry reject requests from a superseded operator."""

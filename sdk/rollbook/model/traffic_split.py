@@ -7,20 +7,15 @@ A split exists to limit the damage that a new version can do, so each percentage
 that their own subset cannot serve all go to one subset, the fallback (see :func:`find_fallback`).
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
 from rollbook.errors import bad_size, bad_value
+from rollbook.model.instances import Instance
 from rollbook.phrases import Phrase
 from rollbook.selector import MATCH_ALL, MAX_SELECTOR_LENGTH, SELECTOR_REGEX, parse_selector
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from rollbook.model.instances import Instance
 
 MAX_SUBSETS: Final = 8
 

@@ -5,8 +5,6 @@ additional fields. The decoder tries strict decoding first. If that fails, it st
 tries again.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any, Final, Literal, Union
 

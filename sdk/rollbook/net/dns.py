@@ -5,17 +5,13 @@ event loop waits for its own lookups when it closes, so using its resolver would
 exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket
 import threading
+from collections.abc import Sequence
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from typing import Any, Final
 
 type AddressInfo = tuple[int, int, int, str, tuple[Any, ...]]
 """One item in the list that ``getaddrinfo`` returns."""

@@ -7,29 +7,23 @@ exceptions that its callers expect.
 aiohttp is imported on the first request, which keeps commands such as ``rollbook --help`` fast.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 import msgspec
+lazy import aiohttp
 
 from rollbook.errors import ProblemDetails, problem_from_details
-from rollbook.model.config_responses import ConfigPage
+from rollbook.model.config_responses import ConfigInfo, ConfigPage
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.unknown_fields import TolerantDecoder
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook.model.config_responses import ConfigInfo
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import PersistentInstance, ServiceSettings
-
+lazy from rollbook.model.records import PersistentInstance, ServiceSettings
 
 MAX_PAGE_SIZE: Final = 1000
 """The largest page of services or configurations that the registry returns."""
@@ -100,8 +94,6 @@ class HttpClient(ABC):
         check_status: bool = True,
     ) -> HttpResponse:
         """Send a request. A ``bytes`` body is sent as text, and any other body as JSON."""
-        import aiohttp  # noqa: PLC0415  # see the module docstring
-
         all_headers = dict(headers or {})
         if isinstance(body, bytes):
             all_headers["Content-Type"] = "text/plain; charset=utf-8"

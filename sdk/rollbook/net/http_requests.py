@@ -3,35 +3,28 @@
 This module is imported on demand because it loads aiohttp.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import aiohttp
 import msgspec
 
 from rollbook import timeouts
 from rollbook.errors import Problem
-from rollbook.model import ServicePage
+from rollbook.model import ServiceCount, ServicePage
 from rollbook.model.config_responses import ConfigInfo
 from rollbook.model.config_versions import ConfigVersion
-from rollbook.model.configs import make_precondition
+from rollbook.model.configs import ConfigKey, make_precondition
 from rollbook.model.identifiers import ServiceKey
 from rollbook.net.http_client import (
     MAX_PAGE_SIZE,
     HttpClient,
+    HttpRequest,
     HttpResponse,
     config_url_path,
     make_scope_query,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from rollbook.model import ServiceCount
-    from rollbook.model.configs import ConfigKey
-    from rollbook.net.http_client import HttpRequest
 
 
 class HttpSender(Protocol):

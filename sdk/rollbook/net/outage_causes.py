@@ -1,7 +1,5 @@
 """Decides when an outage that has already been logged should be logged again."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

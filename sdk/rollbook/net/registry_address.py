@@ -1,7 +1,5 @@
 """Parses and validates registry addresses and credentials."""
 
-from __future__ import annotations
-
 import base64
 from typing import Final
 from urllib.parse import urlsplit

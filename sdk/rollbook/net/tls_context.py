@@ -1,13 +1,8 @@
 """TLS client contexts that accept the same certificates on every version of Python."""
 
-from __future__ import annotations
-
 import functools
 import ssl
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
 
 
 def make_verifying_context(*, cafile: Path | str | None = None, cadata: str | None = None) -> ssl.SSLContext:

@@ -4,22 +4,23 @@ The sans-I/O core of ``websockets`` implements the protocol. This module opens t
 data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
 import logging
 import re
 import socket
+import ssl
 from collections import deque
+from collections.abc import Callable, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import aiohappyeyeballs
 import msgspec
 from websockets.client import ClientProtocol
 from websockets.frames import CloseCode, Frame, Opcode
+from websockets.http11 import Response
 from websockets.protocol import State
 from websockets.typing import Subprotocol
 from websockets.uri import parse_uri
@@ -27,15 +28,8 @@ from websockets.uri import parse_uri
 from rollbook import timeouts
 from rollbook.errors import ProblemDetails
 from rollbook.net import dns
+from rollbook.net.dns import AddressInfo
 from rollbook.net.tls_context import get_system_context
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Mapping
-
-    from websockets.http11 import Response
-
-    from rollbook.net.dns import AddressInfo
 
 CLOSE_ABNORMAL: Final = CloseCode.ABNORMAL_CLOSURE.value
 """Close code for a connection that ended without a close frame."""

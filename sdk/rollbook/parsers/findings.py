@@ -3,8 +3,6 @@
 A finding gives a line and column. It may name a key, but it never quotes a value, which could be a password.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -1,25 +1,20 @@
 """Parses and checks the ``java.util.Properties`` format."""
 
-from __future__ import annotations
-
 import io
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 from rollbook.parsers.findings import (
     FALSE_SPACE,
     FALSE_SPACES,
     IDEOGRAPHIC_SPACE,
     ContentError,
+    Finding,
     describe_false_space,
     make_finding,
     report_duplicate,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.parsers.findings import Finding
 
 _WHITESPACE: Final = " \t\f"
 _ESCAPE_OR_SEPARATOR: Final = re.compile(r"\\.|([=: \t\f])")

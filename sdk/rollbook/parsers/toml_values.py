@@ -4,25 +4,20 @@
 1 KB of bookkeeping for every table and array. It also copies the full path of each table in a dotted key.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from rollbook.parsers.findings import (
     FALSE_SPACE,
     MAX_NUMBER_LENGTH,
+    ContentError,
     describe_duplicate,
     make_depth_error,
     make_limit_error,
     make_syntax_error,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.parsers.findings import ContentError
 
 MAX_TOML_DEPTH: Final = 100
 """Maximum combined depth of a table header and the dotted keys, inline tables and arrays below it."""

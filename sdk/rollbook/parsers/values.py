@@ -4,19 +4,16 @@ Errors report a line and column but never quote a value, which could be a passwo
 building its value, use `rollbook_common.configs.syntax`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from rollbook.errors import Problem
 from rollbook.parsers.findings import MAX_DEPTH, ContentError, make_syntax_error, normalize_content
 from rollbook.parsers.properties_parser import parse_properties
 from rollbook.parsers.toml_values import parse_toml
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+lazy from rollbook.parsers.yaml_values import load_documents
 
 
 def parse_config_value(text: str, format_: str) -> Any:
@@ -48,8 +45,6 @@ def _parse_json(text: str) -> Any:
 
 
 def _parse_yaml(text: str) -> Any:
-    from rollbook.parsers.yaml_values import load_documents  # noqa: PLC0415  # PyYAML is slow to import
-
     documents = load_documents(text)
     return documents if len(documents) > 1 else next(iter(documents), None)
 

@@ -1,25 +1,20 @@
 """Reads YAML as a stream of PyYAML's events, after rejecting the input that would be slow to scan."""
 
-from __future__ import annotations
-
 import contextlib
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 import yaml
 
 from rollbook.parsers.findings import (
     FALSE_SPACES,
     MAX_DEPTH,
+    ContentError,
     make_depth_error,
     make_limit_error,
     make_syntax_error,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.parsers.findings import ContentError
 
 SAFE_LOADER: Final[Any] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 LINE_BREAKS: Final = "\n\x85\u2028\u2029"

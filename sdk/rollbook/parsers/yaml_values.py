@@ -4,19 +4,15 @@ Custom tags are ignored, so ``!SHARDING {a: 1}`` is a plain dictionary, and no t
 shares the value of its anchor, so nested aliases take no additional memory.
 """
 
-from __future__ import annotations
-
 import datetime as dt
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 import yaml
 from yaml.constructor import BaseConstructor, ConstructorError, SafeConstructor
 
 from rollbook.parsers.findings import MAX_NUMBER_LENGTH, make_limit_error, make_syntax_error
 from rollbook.parsers.yaml_events import get_offset, make_yaml_error, prepare_source, read_events
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MAX_VALUES: Final = 600_000
 """PyYAML builds a node of several hundred bytes for every value."""

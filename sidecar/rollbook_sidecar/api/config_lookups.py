@@ -1,9 +1,8 @@
 """Serves ``/configs/{dataId}`` from the cache. The URL has the same meaning as on the registry."""
 
-from __future__ import annotations
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
+from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.errors import Problem
 from rollbook.model.configs import (
     ENCRYPTED_DATA_KEY_HEADER,
@@ -16,12 +15,13 @@ from rollbook.model.configs import (
 from rollbook.model.identifiers import DEFAULT_GROUP
 from rollbook_sidecar.api.query_parameters import check_query_parameters, parse_poll_timeout
 from rollbook_sidecar.api.service_lookups import etag_matches, format_age_headers
-from rollbook_sidecar.transport.http_responses import SidecarResponse, await_response, respond_with_problem
-
-if TYPE_CHECKING:
-    from rollbook.configs import ConfigRef, ConfigVersion
-    from rollbook_sidecar.configs.cache import CachedConfig, ConfigCache
-    from rollbook_sidecar.transport.http_responses import PendingResponse
+from rollbook_sidecar.transport.http_responses import (
+    PendingResponse,
+    SidecarResponse,
+    await_response,
+    respond_with_problem,
+)
+lazy from rollbook_sidecar.configs.cache import CachedConfig, ConfigCache
 
 _PARAMETERS: Final = ("namespace", "group", "tag", "wait", "md5")
 

@@ -4,26 +4,21 @@ Other pods can reach this port, so the preStop hooks require a per-pod secret. T
 ``/metrics`` if ``--hooks-metrics`` is set.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from rollbook.errors import Problem
+from rollbook_sidecar.lifecycle.drain import Drain
 from rollbook_sidecar.transport.http_responses import (
+    PendingResponse,
     SidecarResponse,
     await_response,
     respond_unknown_route,
     respond_with_json,
     respond_with_problem,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_sidecar.lifecycle.drain import Drain
-    from rollbook_sidecar.transport.http_responses import PendingResponse
 
 DRAIN_SECRET_HEADER: Final = "X-Rollbook-Drain"  # noqa: S105  # a header name, not a secret
 

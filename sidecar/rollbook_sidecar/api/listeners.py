@@ -1,22 +1,16 @@
 """Opens the lookup port and the hooks port, and passes their requests to the APIs."""
 
-from __future__ import annotations
+from collections.abc import Collection
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
+lazy from aiohttp import web
 
-from rollbook_sidecar.api.kubelet_hooks import DRAIN_SECRET_HEADER
+from rollbook_common.net.http_fast_path import FastPathRequest
+from rollbook_sidecar.api.kubelet_hooks import DRAIN_SECRET_HEADER, HookApi
+from rollbook_sidecar.api.service_lookups import LookupApi
+from rollbook_sidecar.transport.http_responses import PendingResponse
 from rollbook_sidecar.transport.http_server import SidecarHttpServer
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from aiohttp import web
-
-    from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_sidecar.api.kubelet_hooks import HookApi
-    from rollbook_sidecar.api.service_lookups import LookupApi
-    from rollbook_sidecar.transport.aiohttp_server import RequestProxy
-    from rollbook_sidecar.transport.http_responses import PendingResponse
+lazy from rollbook_sidecar.transport.aiohttp_server import RequestProxy
 
 MAX_HOOKS_CONNECTIONS: Final = 100
 """Connection limit for the hooks port, which any pod in the Kubernetes cluster may be able to reach."""

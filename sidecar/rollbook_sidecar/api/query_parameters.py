@@ -1,10 +1,9 @@
 """Parses and validates the lookup API's query parameters, such as filters, paging and long poll timeouts."""
 
-from __future__ import annotations
-
 import contextlib
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
 
 from rollbook.errors import (
     bad_value,
@@ -14,7 +13,7 @@ from rollbook.errors import (
 from rollbook.filters import InstanceFilter, parse_cluster_names
 from rollbook.model import identifiers
 from rollbook.model.balancing_settings import MAX_SLOW_START_SECONDS, Balancing, check_balancing
-from rollbook.model.identifiers import DEFAULT_GROUP, InstanceKey
+from rollbook.model.identifiers import DEFAULT_GROUP, InstanceKey, ServiceKey
 from rollbook.selector import parse_selector
 from rollbook_common.settings.parsing import (
     ACCEPTED_BOOLEAN,
@@ -24,12 +23,6 @@ from rollbook_common.settings.parsing import (
     parse_integer,
     parse_number,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rollbook.model.identifiers import ServiceKey
-
 
 DEFAULT_SERVICES_PER_PAGE: Final = 100
 MAX_SERVICES_PER_PAGE: Final = 1000

@@ -9,11 +9,10 @@ headers tell the caller how fresh they are. If the sidecar has no data for a ser
 makes up an empty list, which would look like a service without instances.
 """
 
-from __future__ import annotations
-
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Callable
+from typing import Any, Final, Protocol
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
@@ -38,9 +37,14 @@ from rollbook_sidecar.api.query_parameters import (
     parse_pick_query,
     parse_query_service,
 )
+from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
+from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 from rollbook_sidecar.discovery.other_namespaces import split_namespace, suggest_paths
+from rollbook_sidecar.lifecycle.registration import Registrar
+from rollbook_sidecar.metrics import SidecarMetrics
 from rollbook_sidecar.transport.http_responses import (
     JSON_HEADER,
+    PendingResponse,
     SidecarResponse,
     await_response,
     respond_unknown_route,
@@ -49,15 +53,6 @@ from rollbook_sidecar.transport.http_responses import (
     respond_with_problem,
 )
 from rollbook_sidecar.transport.http_server import MAX_BODY_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
-    from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
-    from rollbook_sidecar.lifecycle.registration import Registrar
-    from rollbook_sidecar.metrics import SidecarMetrics
-    from rollbook_sidecar.transport.http_responses import PendingResponse
 
 MAX_CACHED_URLS: Final = 4096
 MAX_CACHED_QUERY_BYTES: Final = 4 * 1024 * 1024

@@ -1,13 +1,14 @@
 """Assembles the sidecar's configuration components when they are first needed."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from urllib.parse import unquote
 
+from rollbook.client import Client
+from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook_common.configs.mount_options import parse_reload_target
 from rollbook_sidecar.configs.cache import ConfigCache
 from rollbook_sidecar.configs.delivery_status import StatusReporter
@@ -15,14 +16,8 @@ from rollbook_sidecar.configs.disk_cache import ConfigCopies
 from rollbook_sidecar.configs.file_writer import ConfigDirectory
 from rollbook_sidecar.configs.mounted_files import ConfigFiles, read_mounted_versions
 from rollbook_sidecar.configs.reload import ApplicationReloader, make_reload_function
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from rollbook.client import Client
-    from rollbook.configs import ConfigRef, ConfigVersion
-    from rollbook_sidecar.metrics import SidecarMetrics
-    from rollbook_sidecar.settings import SidecarSettings
+from rollbook_sidecar.metrics import SidecarMetrics
+from rollbook_sidecar.settings import SidecarSettings
 
 
 class ConfigService:

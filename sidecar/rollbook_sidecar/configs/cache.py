@@ -5,23 +5,16 @@ The cache is bounded by both count and total size, but never evicts configuratio
 or that a request is waiting for.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from rollbook import events
-from rollbook.configs import ConfigRef, ConfigVersion
+from rollbook.client import Client
+from rollbook.configs import ConfigRef, ConfigSubscription, ConfigVersion
 from rollbook.errors import Problem, copy_problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from rollbook.client import Client
-    from rollbook.configs import ConfigSubscription
-    from rollbook.model.configs import ConfigKey
+from rollbook.model.configs import ConfigKey
 
 
 class CachedConfig:

@@ -5,21 +5,15 @@ is reloaded. The status that is computed here covers those two steps. It is sent
 when it changes, and the client repeats it on every new connection.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from rollbook.protocol import ConfigDelivery
 from rollbook_common.api import config_delivery
 from rollbook_common.api.failure_reasons import clean_reason
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_common.configs.mount_options import ConfigFile
-    from rollbook_sidecar.configs.cache import CachedConfig, ConfigCache
-    from rollbook_sidecar.configs.mounted_files import ConfigFiles
-    from rollbook_sidecar.configs.reload import ApplicationReloader
+from rollbook_common.configs.mount_options import ConfigFile
+from rollbook_sidecar.configs.cache import CachedConfig, ConfigCache
+from rollbook_sidecar.configs.mounted_files import ConfigFiles
+from rollbook_sidecar.configs.reload import ApplicationReloader
 
 
 class StatusReporter:

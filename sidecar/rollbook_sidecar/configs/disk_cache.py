@@ -5,15 +5,15 @@ configuration as MessagePack in an `Envelope`. The directory's modification time
 last connected to a registry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
 import os
 import threading
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import msgspec
 import structlog
@@ -25,10 +25,6 @@ from rollbook_common.files.durable_files import AtomicFile, remove_temporary_fil
 from rollbook_common.files.envelope import Envelope, FileFault, UnusableFileError
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_sidecar.discovery.cache_file import describe_os_error
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -25,8 +25,6 @@ A subdirectory is normally a single symlink. If it is a real directory, because 
 someone has replaced the symlink, its entries are linked individually and everything else in it is left alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -34,15 +32,13 @@ import re
 import shutil
 import stat
 import time
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path, PurePath
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from rollbook_common.files.durable_files import AtomicFile, sync_directory
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
 
 DATA_LINK: Final = "..data"
 SOURCES_FILE: Final = "..sources"

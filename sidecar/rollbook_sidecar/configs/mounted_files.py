@@ -5,28 +5,20 @@ application. After that, each change is written atomically and can trigger a rel
 checked periodically and repaired if another process has modified them.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import structlog
 
-from rollbook.configs import ConfigVersion
-from rollbook.model.configs import compute_md5
+from rollbook.configs import ConfigRef, ConfigVersion
+from rollbook.model.configs import ConfigKey, compute_md5
+from rollbook_common.configs.mount_options import ConfigFile
+from rollbook_sidecar.configs.cache import ConfigCache
 from rollbook_sidecar.configs.core.unavailable_configs import KnownConfig, plan_files
-from rollbook_sidecar.configs.file_writer import DATA_LINK
+from rollbook_sidecar.configs.file_writer import DATA_LINK, ConfigDirectory
+from rollbook_sidecar.configs.reload import ApplicationReloader
 from rollbook_sidecar.discovery.cache_file import describe_os_error
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.configs import ConfigRef
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.configs.mount_options import ConfigFile
-    from rollbook_sidecar.configs.cache import ConfigCache
-    from rollbook_sidecar.configs.file_writer import ConfigDirectory
-    from rollbook_sidecar.configs.reload import ApplicationReloader
 
 log = structlog.get_logger("rollbook.sidecar")
 

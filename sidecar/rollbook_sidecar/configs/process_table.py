@@ -1,7 +1,5 @@
 """Reads the application's processes, and the signals that they handle, from ``/proc``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Notifies the application of changed files with a POST request or a signal, retrying until it succeeds."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -9,23 +7,20 @@ import math
 import os
 import signal
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 from urllib.parse import urlsplit
 
 import structlog
 
 from rollbook.backoff import compute_backoff
 from rollbook.model.identifiers import format_url_host
+from rollbook_common.configs.mount_options import ReloadTarget
 from rollbook_common.net import http_probe
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_sidecar.configs.core.signal_targets import STARTUP_TIME, Process, is_pid_file_stale, plan_signal
 from rollbook_sidecar.configs.process_table import PAUSE_PROCESS, PROCESS_DIRECTORY, ProcessTable, get_uptime
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook_common.configs.mount_options import ReloadTarget
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -5,29 +5,24 @@ Every change creates a new :class:`ListSnapshot`. Lookups, picks, the proxy and 
 this cache.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
 
 from msgspec import UNSET
 
 from rollbook import events
+from rollbook.client import Client
 from rollbook.errors import Problem, copy_problem
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS
+from rollbook.service_view import ServiceView
 from rollbook_sidecar.discovery import other_namespaces
 from rollbook_sidecar.discovery.cache_file import SavedList
 from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 from rollbook_sidecar.discovery.picker import InstancePicker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from rollbook.client import Client
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.service_view import ServiceView
 
 MAX_VARIANT_BYTES: Final = 16 * 1024 * 1024
 """Maximum memory for the variants (filtered lists and balancers) of all services. They can be recreated."""

@@ -7,13 +7,13 @@ The file is replaced atomically but is not synced to disk. If a power failure co
 detects the damage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 import structlog
@@ -25,10 +25,6 @@ from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.files.envelope import Envelope, FileFault, UnusableFileError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from pathlib import Path
 
 log = structlog.get_logger("rollbook.sidecar")
 

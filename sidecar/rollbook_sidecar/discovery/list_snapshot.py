@@ -3,21 +3,15 @@
 A snapshot's instances never change, so it can memoize its JSON encoding, which makes repeated lookups cheap.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 import msgspec
 
 from rollbook import balance
 from rollbook.filters import NO_FILTER, InstanceFilter, estimate_filter_size
-from rollbook.model import ServiceCount, ServiceList
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model import Instance
-    from rollbook.service_view import ServiceView
+from rollbook.model import Instance, ServiceCount, ServiceList
+from rollbook.service_view import ServiceView
 
 MAX_CACHED_FILTERS: Final = 64
 """Maximum number of filtered variants to cache per instance list."""

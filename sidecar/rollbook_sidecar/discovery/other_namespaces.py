@@ -4,20 +4,15 @@ A service name can contain almost any character, so the namespace precedes the w
 ``/namespaces/shop/proxy/orders/items``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
 
+from rollbook.client import Client
 from rollbook.errors import Problem
-from rollbook.model.identifiers import DEFAULT_GROUP
+from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
 from rollbook.patterns import WILDCARD
-
-if TYPE_CHECKING:
-    from rollbook.client import Client
-    from rollbook.model.identifiers import ServiceKey
 
 MAX_SUGGESTIONS: Final = 3
 SEARCH_TIMEOUT: Final = 1.0

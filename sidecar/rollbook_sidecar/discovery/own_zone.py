@@ -3,17 +3,11 @@
 In Kubernetes, only the operator knows the node's zone, so the sidecar looks up its own pod in the registry.
 """
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import DEFAULT_CLUSTER
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_sidecar.discovery.cache import ServiceCache
+from rollbook.model.identifiers import DEFAULT_CLUSTER, ServiceKey
+from rollbook_sidecar.discovery.cache import ServiceCache
 
 
 class ZoneDetector:

@@ -4,27 +4,19 @@ The strategies themselves are in :mod:`rollbook.balance`. This module holds the 
 need, and tracks requests whose outcome the application has promised to report.
 """
 
-from __future__ import annotations
-
 import collections
 import random
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Collection
+from typing import Final
 
-from rollbook.balance import Balancer, Feedback, Outliers, Surroundings
+from rollbook.balance import Balancer, Feedback, Outliers, Rules, Surroundings
 from rollbook.balance.outlier_detection import DEFAULT_OUTLIER_RULES
-from rollbook.filters import NO_FILTER
-from rollbook.model.balancing_settings import DEFAULT_BALANCING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from rollbook.balance import Rules
-    from rollbook.filters import InstanceFilter
-    from rollbook.model import Instance
-    from rollbook.model.balancing_settings import Balancing
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
+from rollbook.filters import NO_FILTER, InstanceFilter
+from rollbook.model import Instance
+from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
+from rollbook.model.identifiers import InstanceKey
+from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 
 BALANCER_BYTES: Final = 4096
 BALANCER_BYTES_PER_INSTANCE: Final = 1024

@@ -1,14 +1,8 @@
 """Maps host names such as ``orders.eu.ns.rollbook`` to services, for the proxy and the xDS server."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook.model import identifiers
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
 
 
 def parse_service_host(host: str, home_namespace: str) -> ServiceKey:

@@ -4,37 +4,31 @@ For an instance that is registered by host name, however, it adds that name's ad
 `getaddrinfo` and forwarders such as CoreDNS do not follow a CNAME record on their own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
 import time
 import weakref
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from typing import Any, Final
 
 import structlog
 from dns import rcode, rdatatype
 
+from rollbook.client import Client
 from rollbook.errors import Problem
 from rollbook.model.identifiers import unmap_ipv4
 from rollbook.net.dns import lookup_host
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_common.program.pacing import Pacer
-from rollbook_sidecar.dns.core.messages import Zone, encode_alias_addresses
+from rollbook_sidecar.discovery.cache import ServiceCache
+from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
+from rollbook_sidecar.dns.core.messages import Query, Record, RecordSet, Zone, encode_alias_addresses
 from rollbook_sidecar.dns.service_finder import Absent, ServiceFinder
 from rollbook_sidecar.dns.udp_socket import serve_udp
+from rollbook_sidecar.metrics import SidecarMetrics
+from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.transport.http_server import ListenError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-
-    from rollbook.client import Client
-    from rollbook_sidecar.discovery.cache import ServiceCache
-    from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
-    from rollbook_sidecar.dns.core.messages import Query, Record, RecordSet
-    from rollbook_sidecar.metrics import SidecarMetrics
-    from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -4,23 +4,19 @@ The sidecar asks the registry for the exact service name before it subscribes, s
 the cache. Lookups are batched, with one request in flight, which limits the load from a flood of queries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
+from rollbook.client import Client
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey, fold_service_key
 from rollbook.protocol import MAX_FOUND_SERVICES
-
-if TYPE_CHECKING:
-    from rollbook.client import Client
-    from rollbook_sidecar.discovery.cache import ServiceCache
-    from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
+from rollbook_sidecar.discovery.cache import ServiceCache
+from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -4,21 +4,17 @@ asyncio's transport lets the kernel choose the source address. With a wildcard a
 the address that the client asked, and the client then ignores the response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import socket
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 
 from rollbook.model.identifiers import unmap_ipv4
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    QueryHandler = Callable[[bytes, str, Callable[[bytes], None]], object]
+type QueryHandler = Callable[[bytes, str, Callable[[bytes], None]], object]
 
 # Python defines only some of these constants, depending on its version and platform.
 _IP_PKTINFO: Final = 26 if sys.platform == "darwin" else 8

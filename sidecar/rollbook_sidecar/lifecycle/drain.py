@@ -14,29 +14,23 @@ again. They are therefore deregistered only when the sidecar's own hook or the r
 is terminating.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
-from typing import TYPE_CHECKING, Final, Literal
+from collections.abc import Awaitable, Callable
+from typing import Final, Literal
 
 import msgspec
 import structlog
 
+from rollbook.client import Client
 from rollbook.errors import Problem
-from rollbook.events import Connected, Disconnected
+from rollbook.events import Connected, Disconnected, Event
+from rollbook.model.identifiers import ServiceKey
 from rollbook.timeouts import MAX_BACKOFF
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook.client import Client
-    from rollbook.events import Event
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances
-    from rollbook_sidecar.lifecycle.registration import Registrar
-    from rollbook_sidecar.metrics import SidecarMetrics
+from rollbook_sidecar.lifecycle.registration import Registrar
+from rollbook_sidecar.metrics import SidecarMetrics
+lazy from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances
 
 log = structlog.get_logger("rollbook.sidecar")
 

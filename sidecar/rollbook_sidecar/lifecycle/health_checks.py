@@ -1,30 +1,24 @@
 """Runs the application's health checks periodically and reports changes to the registrar."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
 import os
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
 
+from rollbook.model import Entry, EntryRef
 from rollbook.model.identifiers import format_url_host, strip_zone
 from rollbook.protocol import describe_closed_port
-from rollbook_common.net.application_health import check_http_health, check_tcp_health
+from rollbook_common.net.application_health import HealthState, check_http_health, check_tcp_health
 from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_sidecar import settings_formats
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook_common.net.application_health import HealthState
-    from rollbook_sidecar.settings import SidecarSettings
+from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -1,22 +1,17 @@
 """Drains the instances that the application has registered itself through a Nacos client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING
 
+from rollbook.client import Client
 from rollbook.errors import Problem
+from rollbook.protocol import Done
 from rollbook_common.kubernetes.pod_report_format import (
     READINESS_TTL,
     InstancesState,
     ReportedState,
     make_pod_report,
 )
-
-if TYPE_CHECKING:
-    from rollbook.client import Client
-    from rollbook.protocol import Done
 
 
 class NacosInstances:

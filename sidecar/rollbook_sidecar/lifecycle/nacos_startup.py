@@ -1,9 +1,7 @@
 """Delays the start of a Nacos application until the registry is reachable, and records later failures."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import msgspec
 import structlog
@@ -11,9 +9,6 @@ import structlog
 from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.kubernetes.interrupted_starts import Period, add_interruption
 from rollbook_sidecar.discovery.cache_file import describe_os_error
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -3,14 +3,11 @@
 The requests are recognized by name, without parsing their protocols.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup
+from rollbook_sidecar.lifecycle.nacos_startup import NacosStartup
 
 SLOW_RESPONSE_TIME: Final = 2.0
 """Seconds before a pending request is treated as failed. Nacos clients time out after 3 seconds."""

@@ -4,8 +4,6 @@ The sidecar uses an address in one of the preferred networks if any are configur
 address from which it reaches the registry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -13,19 +11,16 @@ import ipaddress
 import os
 import socket
 import sys
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
+lazy import ctypes
 
 import structlog
 
+from rollbook.client import Client
 from rollbook.model.identifiers import strip_zone
 from rollbook_common.net.local_address import find_address_facing_registry
 from rollbook_sidecar import settings_formats
-
-if TYPE_CHECKING:
-    import ctypes
-    from collections.abc import Sequence
-
-    from rollbook.client import Client
 
 log = structlog.get_logger("rollbook.sidecar")
 
@@ -100,9 +95,6 @@ def list_interface_addresses() -> list[IpAddress]:
     Raises:
         OSError: getifaddrs(3) failed.
     """
-    # Import lazily to save memory. Injected sidecars get their address from Kubernetes and never call this.
-    import ctypes  # noqa: PLC0415
-
     interface_address = _define_interface_address()
     library = ctypes.CDLL(None, use_errno=True)
     first = ctypes.POINTER(interface_address)()
@@ -134,8 +126,6 @@ def list_interface_addresses() -> list[IpAddress]:
 
 @functools.cache  # define the structure only once, because ctypes never frees types that have a pointer type
 def _define_interface_address() -> type[ctypes.Structure]:
-    import ctypes  # noqa: PLC0415
-
     class InterfaceAddress(ctypes.Structure):
         pass
 

@@ -1,27 +1,22 @@
 """Keeps the application's entries registered until its pod terminates."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, Literal
+import random
+from collections.abc import Callable, Collection, Iterable
+from typing import Final, Literal
 
 import msgspec
 import structlog
 
 from rollbook import events
 from rollbook.backoff import compute_backoff
+from rollbook.client import Client
+from rollbook.errors import Problem
+from rollbook.model import Entry, EntryRef
 from rollbook.model.identifiers import ServiceKey
 from rollbook_sidecar import settings_formats
 from rollbook_sidecar.lifecycle.health_checks import ClosedPortFailure
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Collection, Iterable
-
-    from rollbook.client import Client
-    from rollbook.errors import Problem
-    from rollbook.model import Entry, EntryRef
-    from rollbook_sidecar.settings import SidecarSettings
+from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -1,16 +1,12 @@
 """Reports readiness and shutdown to systemd, and feeds its watchdog (sd_notify)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 import structlog
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -7,22 +7,17 @@ from ``connection_pool``.
 Most sidecars never proxy a request, so the submodules are imported only when the first one arrives.
 """
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable
+from typing import Final
 
+lazy from aiohttp import web
+
+from rollbook_sidecar.discovery.cache import ServiceCache
 from rollbook_sidecar.discovery.other_namespaces import split_namespace
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from aiohttp import web
-
-    from rollbook_sidecar.discovery.cache import ServiceCache
-    from rollbook_sidecar.metrics import SidecarMetrics
-    from rollbook_sidecar.proxy.retries_and_hedging import ProxyHandler
-    from rollbook_sidecar.settings import SidecarSettings
+from rollbook_sidecar.metrics import SidecarMetrics
+from rollbook_sidecar.settings import SidecarSettings
+lazy from rollbook_sidecar.proxy.retries_and_hedging import ProxyHandler
 
 PROXY_PATH_PREFIX: Final = "/proxy/"
 
@@ -41,8 +36,6 @@ class Proxy:
 
     def __call__(self, request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
         if self._handler is None:
-            from rollbook_sidecar.proxy.retries_and_hedging import ProxyHandler  # noqa: PLC0415  # saves memory
-
             self._handler = ProxyHandler(
                 self._settings, self._cache, self._metrics.collector_registry, time.monotonic
             )

@@ -5,21 +5,17 @@ prevents a malicious registration from directing requests to this pod's loopback
 metadata service.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from rollbook.model import Instance
 from rollbook.model.identifiers import strip_zone
 from rollbook.net import dns
+from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook_common.program.system_resources import is_local_shortage
 from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection, UpstreamError
-
-if TYPE_CHECKING:
-    from rollbook.model import Instance
-    from rollbook_common.net.address_filter import AddressFilter
 
 MAX_IDLE_CONNECTIONS: Final = 64
 """Maximum number of idle connections per instance."""

@@ -1,20 +1,14 @@
 """Per-service proxy state: instance selection, load balancing feedback and the retry budget."""
 
-from __future__ import annotations
+from collections.abc import Collection
 
-from typing import TYPE_CHECKING
-
+from rollbook.filters import InstanceFilter
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
 from rollbook.model.traffic_split import find_fallback, find_subset, list_names
+from rollbook_sidecar.discovery.cache import CachedService
 from rollbook_sidecar.proxy.core.retry_budget import RetryBudget
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook.filters import InstanceFilter
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook_sidecar.discovery.cache import CachedService
-    from rollbook_sidecar.proxy.metrics import ProxyServiceMetrics
+from rollbook_sidecar.proxy.metrics import ProxyServiceMetrics
 
 
 class UpstreamService:

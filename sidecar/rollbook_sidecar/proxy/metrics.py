@@ -1,18 +1,11 @@
 """Per-service proxy metrics. To bound cardinality, all services after the first 100 share one label."""
 
-from __future__ import annotations
-
 import functools
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from prometheus_client import Counter, Histogram
+from prometheus_client import CollectorRegistry, Counter, Histogram
 
-from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
-
-if TYPE_CHECKING:
-    from prometheus_client import CollectorRegistry
-
-    from rollbook.model.identifiers import ServiceKey
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
 
 MAX_SERVICE_LABELS: Final = 100
 

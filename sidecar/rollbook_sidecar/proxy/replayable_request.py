@@ -1,32 +1,24 @@
 """Prepares a client's request for forwarding, and buffers its body so that it can be retried."""
 
-from __future__ import annotations
-
 import asyncio
 import math
-from typing import TYPE_CHECKING, Final, cast
+from collections.abc import Callable, Collection
+from typing import Final, cast
+
+from aiohttp import StreamReader, web
 
 from rollbook.errors import bad_value
 from rollbook.filters import NO_FILTER, InstanceFilter
+from rollbook.model import Instance
 from rollbook.model.identifiers import format_url_host, strip_zone
 from rollbook.selector import parse_selector
 from rollbook_common.net.aiohttp_internals import get_request_protocol
 from rollbook_common.net.browser_origin import check_browser_origin
 from rollbook_common.settings.parsing import parse_boolean, parse_duration
 from rollbook_sidecar.proxy.core import headers, request_target
-from rollbook_sidecar.proxy.upstream_connection import UpstreamError
-from rollbook_sidecar.transport.aiohttp_server import MalformedBodyError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from aiohttp import StreamReader, web
-
-    from rollbook.model import Instance
-    from rollbook_sidecar.proxy.core.request_target import RequestTarget
-    from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
-    from rollbook_sidecar.transport.aiohttp_server import SidecarAiohttpConnection
-
+from rollbook_sidecar.proxy.core.request_target import RequestTarget
+from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection, UpstreamError
+from rollbook_sidecar.transport.aiohttp_server import MalformedBodyError, SidecarAiohttpConnection
 
 MAX_REPLAY_BYTES: Final = 64 * 1024
 """Maximum body size to buffer. A request with a larger body cannot be retried once it has been sent."""

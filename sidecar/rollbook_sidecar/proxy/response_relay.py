@@ -4,32 +4,24 @@ Responses are written directly to the client's connection. The handler then retu
 that aiohttp does not write anything itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from aiohttp import HttpVersion11, web
+from aiohttp import HttpVersion11, StreamReader, web
 
+from rollbook.model import Instance
 from rollbook_common.net.aiohttp_internals import (
     AlreadySentResponse,
     RawInput,
+    ResponseHead,
     get_raw_writer,
     take_unread_data,
 )
 from rollbook_sidecar.proxy.core import headers, response_urls
-from rollbook_sidecar.proxy.replayable_request import format_authority
-from rollbook_sidecar.proxy.upstream_connection import UpstreamError
-
-if TYPE_CHECKING:
-    from aiohttp import StreamReader
-
-    from rollbook.model import Instance
-    from rollbook_common.net.aiohttp_internals import ResponseHead
-    from rollbook_sidecar.proxy.replayable_request import UpstreamRequest
-    from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
+from rollbook_sidecar.proxy.replayable_request import UpstreamRequest, format_authority
+from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection, UpstreamError
 
 NO_CONTENT: Final = 204
 _BODILESS_STATUSES: Final = frozenset({NO_CONTENT, 304})

@@ -9,43 +9,33 @@ A failed request is retried on another instance only if all of the following con
 - The client has not half-closed its connection, or the request never reached the instance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math
+from collections.abc import Callable, Collection, Coroutine
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from aiohttp import web
+from aiohttp import StreamReader, web
+from prometheus_client import CollectorRegistry
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import is_loopback_host
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey, ServiceKey, is_loopback_host
 from rollbook.net.registry_address import parse_session_url
 from rollbook_common.net.address_filter import AddressFilter
+from rollbook_common.net.aiohttp_internals import ResponseHead
+from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
 from rollbook_sidecar.discovery.other_namespaces import suggest_paths
 from rollbook_sidecar.proxy import response_relay
 from rollbook_sidecar.proxy.connection_pool import UpstreamPool
 from rollbook_sidecar.proxy.load_balancing import UpstreamService
 from rollbook_sidecar.proxy.metrics import ProxyMetrics
 from rollbook_sidecar.proxy.replayable_request import UpstreamRequest, format_authority
-from rollbook_sidecar.proxy.upstream_connection import SWITCHING_PROTOCOLS, UpstreamError
+from rollbook_sidecar.proxy.upstream_connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
+from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.transport.aiohttp_server import MalformedBodyError, to_aiohttp_problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Coroutine
-
-    from aiohttp import StreamReader
-    from prometheus_client import CollectorRegistry
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_common.net.aiohttp_internals import ResponseHead
-    from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
-    from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
-    from rollbook_sidecar.settings import SidecarSettings
-
 
 UNAVAILABLE_STATUSES: Final = frozenset({502, 503, 504})
 """Response statuses that cause a retry on another instance."""

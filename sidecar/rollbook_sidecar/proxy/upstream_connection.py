@@ -4,21 +4,15 @@ It uses only aiohttp's response parser, because the full client has a much highe
 compare the two, run ``python -m benchmarks proxy``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
-from rollbook_common.net.aiohttp_internals import AiohttpClientConnection
+from aiohttp import StreamReader
+
+from rollbook_common.net.aiohttp_internals import AiohttpClientConnection, ResponseHead
 from rollbook_sidecar.transport.aiohttp_server import MAX_PROXY_HEADER_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from aiohttp import StreamReader
-
-    from rollbook_common.net.aiohttp_internals import ResponseHead
 
 MAX_QUEUED_INTERIM_RESPONSES: Final = 100
 

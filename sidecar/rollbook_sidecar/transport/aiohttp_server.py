@@ -3,21 +3,15 @@
 This module imports aiohttp, so ``http_server`` loads it only when the first such request arrives.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Protocol
 
 from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.net.aiohttp_internals import AiohttpConnection, ParserError
-from rollbook_sidecar.transport.http_responses import SidecarResponse, respond_with_problem
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook_sidecar.transport.http_responses import PendingResponse
+from rollbook_sidecar.transport.http_responses import PendingResponse, SidecarResponse, respond_with_problem
 
 MAX_PROXY_HEADER_BYTES: Final = 32 * 1024
 """Maximum size of the start line and of each header in a proxied message.

@@ -1,17 +1,13 @@
 """A response type and helpers that work with both the HTTP fast path and aiohttp."""
 
-from __future__ import annotations
-
+from collections.abc import Awaitable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import structlog
 
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -5,31 +5,33 @@ imported only when a request needs it, because it increases memory use by a thir
 hundred milliseconds, so it runs in a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib
 import math
+from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Final, Protocol, cast
+
+lazy from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.net.browser_origin import check_browser_origin
-from rollbook_common.net.http_fast_path import FastPathConnection, FastPathParser, ResponseEncoder
-from rollbook_sidecar.transport.http_responses import SidecarResponse, respond_with_problem
+from rollbook_common.net.http_fast_path import (
+    FastPathConnection,
+    FastPathParser,
+    FastPathRequest,
+    ResponseEncoder,
+)
+from rollbook_sidecar.transport.http_responses import PendingResponse, SidecarResponse, respond_with_problem
+lazy from rollbook_sidecar.transport.aiohttp_server import (
+    AiohttpServer,
+    SidecarAiohttpConnection,
+    start_aiohttp_server,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
-
-    from aiohttp import web
-
-    from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_sidecar.transport.aiohttp_server import (
-        AiohttpServer,
-        RequestProxy,
-        SidecarAiohttpConnection,
-    )
-    from rollbook_sidecar.transport.http_responses import PendingResponse
+    # Creating the protocol would resolve a lazy import, and load aiohttp into every sidecar.
+    from rollbook_sidecar.transport.aiohttp_server import RequestProxy
 
 MAX_BODY_BYTES: Final = 4096
 """Maximum size of the body of a request that is not proxied."""
@@ -233,8 +235,6 @@ async def open_listener(
 
 async def _start_aiohttp_server(server: SidecarHttpServer) -> AiohttpServer:
     await asyncio.to_thread(importlib.import_module, "rollbook_sidecar.transport.aiohttp_server")
-    from rollbook_sidecar.transport.aiohttp_server import start_aiohttp_server  # noqa: PLC0415  # loads aiohttp
-
     return await start_aiohttp_server(
         server.handler.handle_aiohttp_request,
         server.handler.proxy,

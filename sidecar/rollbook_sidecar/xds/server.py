@@ -1,29 +1,26 @@
 """Serves the aggregated discovery service on loopback, using the same gRPC framing as the registry."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
+from rollbook.balance.outlier_detection import Rules
 from rollbook_common.grpc.framing import (
     CallCancelled,
     CallStarted,
     CallUnblocked,
+    GrpcCall,
+    GrpcEvent,
     GrpcFraming,
     MessageReceived,
     RequestEnded,
 )
 from rollbook_common.grpc.status import GrpcStatus
 from rollbook_common.grpc.xds_bootstrap import XDS_HOST
+from rollbook_sidecar.metrics import SidecarMetrics
 from rollbook_sidecar.transport.http_server import open_listener
 from rollbook_sidecar.xds.core.messages import decode_request
 from rollbook_sidecar.xds.core.stream import DiscoveryStream
-
-if TYPE_CHECKING:
-    from rollbook.balance.outlier_detection import Rules
-    from rollbook_common.grpc.framing import GrpcCall, GrpcEvent
-    from rollbook_sidecar.metrics import SidecarMetrics
-    from rollbook_sidecar.xds.watches import TargetWatches
+from rollbook_sidecar.xds.watches import TargetWatches
 
 ADS_METHOD: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
 

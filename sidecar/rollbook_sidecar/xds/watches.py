@@ -6,35 +6,28 @@ update for the service in the meantime, so the wait has a short timeout. After a
 stops waiting for it until it has caught up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import structlog
 
+from rollbook.client import Client
 from rollbook.errors import Problem
-from rollbook.events import ListChanged, NotListed
+from rollbook.events import Event, ListChanged, NotListed
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.identifiers import InstanceKey, ServiceKey
+from rollbook.protocol import Ack
 from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
 from rollbook_common.program.log_throttle import LogThrottle
+from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
+from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 from rollbook_sidecar.discovery.service_hosts import parse_service_host
-from rollbook_sidecar.xds.core.endpoints import find_grpc_instances, group_into_subsets
+from rollbook_sidecar.xds.core.endpoints import SubsetEndpoints, find_grpc_instances, group_into_subsets
 from rollbook_sidecar.xds.core.routing import Routing
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.client import Client
-    from rollbook.events import Event
-    from rollbook.model.balancing_settings import Balancing
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook.protocol import Ack
-    from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
-    from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
-    from rollbook_sidecar.xds.core.endpoints import SubsetEndpoints
-    from rollbook_sidecar.xds.core.stream import DiscoveryStream
+from rollbook_sidecar.xds.core.stream import DiscoveryStream
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -1,7 +1,5 @@
 """`python -m clusters` manages the test cluster from the command line."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

@@ -1,12 +1,8 @@
 """The interface of every test cluster provider."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Literal, Protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Literal, Protocol
 
 Level = Literal["control", "node"]
 """`control` runs only the control plane. `node` adds a node that can run containers."""

@@ -1,23 +1,17 @@
 """Selects the test cluster by `ROLLBOOK_CLUSTER`."""
 
-from __future__ import annotations
-
 import os
 import sys
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
-from clusters.api import ClusterError, UnavailableError
+from clusters.api import Cluster, ClusterError, UnavailableError
 from clusters.kind import Kind
 from clusters.kubeconfig import KubeconfigCluster, current_kubeconfig
 from clusters.recipe import MICROMAMBA_ADVICE
 from clusters.testbed import Testbed
 from clusters.tools import run, which
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusters.api import Cluster
 
 VARIABLE = "ROLLBOOK_CLUSTER"
 ACCEPTED = ("auto", "kind", "testbed", "kubeconfig", "none")

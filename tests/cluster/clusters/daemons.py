@@ -5,24 +5,19 @@ start time. Signals are sent through a pidfd that is opened before the record is
 reuse between the check and the signal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os
 import select
 import signal
 import subprocess
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from clusters import pidfd
 from clusters.api import ClusterError
 from clusters.tools import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
 
 PROC = Path("/proc")
 BOOT_ID = PROC / "sys/kernel/random/boot_id"

@@ -1,18 +1,12 @@
 """Shared by the providers that use the user's kubectl, helm and Docker."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from clusters.api import ClusterError, UnsupportedError
+from clusters.api import Cluster, ClusterError, UnsupportedError
 from clusters.daemons import Supervisor, fingerprint
 from clusters.testbed import kwok_command
 from clusters.tools import report_progress, run, search_path, which
-
-if TYPE_CHECKING:
-    from clusters.api import Cluster
 
 
 def link_tools(bin_dir: Path) -> None:

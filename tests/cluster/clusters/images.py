@@ -1,7 +1,5 @@
 """Builds images from Dockerfiles without a registry or a daemon."""
 
-from __future__ import annotations
-
 import configparser
 import hashlib
 import io
@@ -10,14 +8,12 @@ import os
 import subprocess
 import tarfile
 import tempfile
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 from clusters.api import ClusterError
 from clusters.tools import CommandError, run, search_path
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
 
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 BUILD_MOUNT_POINT = Path("/var/cache/testbed")

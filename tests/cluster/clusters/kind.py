@@ -4,20 +4,15 @@ The cluster has its own name and kubeconfig. The user's clusters and contexts ar
 `ROLLBOOK_KIND_IMAGE` selects the node image of a new cluster, and therefore its version of Kubernetes.
 """
 
-from __future__ import annotations
-
 import os
 import signal
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from pathlib import Path
 
 from clusters import logs
 from clusters.api import ClusterError, Level
 from clusters.external import docker_build, link_tools, start_kwok, stop_kwok
 from clusters.tools import CommandError, Kubectl, cache_root, locked, report_progress, run
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
 
 NAME = "rollbook-test"
 NODE = f"{NAME}-control-plane"

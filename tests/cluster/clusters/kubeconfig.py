@@ -1,18 +1,13 @@
 """Runs tests in the user's current kubectl context. This provider is never selected automatically."""
 
-from __future__ import annotations
-
 import os
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from clusters import logs
 from clusters.api import Level, UnsupportedError
 from clusters.external import docker_build, link_tools, start_kwok, stop_kwok
 from clusters.tools import Kubectl, cache_root, report_progress, run
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 REGISTRY_VARIABLE = "ROLLBOOK_IMAGE_REGISTRY"
 

@@ -1,18 +1,12 @@
 """Collects logs and resource descriptions through the Kubernetes API."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from clusters.api import ClusterError
+from clusters.api import Cluster, ClusterError
 from clusters.tools import Kubectl
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusters.api import Cluster
 
 TAIL = 4_000_000
 

@@ -6,8 +6,6 @@ tables, kube-router's rules, or sysctls, so the testbed records a claim before c
 bridge or table without a claim is reported as an error and left untouched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress
@@ -16,15 +14,13 @@ import os
 import re
 import shutil
 import socket
+from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from clusters.api import ClusterError
 from clusters.daemons import boot_id, command_line, kill_all, process_ids
 from clusters.tools import run, until, which
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
 
 PROXY_TABLES = (("ip", "kube-proxy"), ("ip6", "kube-proxy"))
 CONTAINER_LOG_LINKS = Path("/var/log/containers")

@@ -3,8 +3,6 @@
 `os.pidfd_open` is missing from Python builds that target old kernels, such as those on conda-forge.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 

@@ -4,8 +4,6 @@ The testbed runs this file as a script, with the API server's port, the PKI dire
 the volumes as its arguments.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

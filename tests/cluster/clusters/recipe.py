@@ -9,8 +9,6 @@ interrupted installation resumes at the step that was running. The results are k
 a digest of all inputs, so changing a version never reuses outdated programs.
 """
 
-from __future__ import annotations
-
 import ctypes.util
 import hashlib
 import json
@@ -20,18 +18,15 @@ import re
 import shutil
 import subprocess
 import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from clusters.api import ClusterError, Level
 from clusters.images import Buildah
 from clusters.machine import remove_tree
 from clusters.tools import CommandError, report_progress, run, search_path, which
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
 
 SOURCES = Path(__file__).resolve().parent.parent / "testbed"
 

@@ -1,17 +1,11 @@
 """Locks the test cluster during a test run and decides whether to keep it afterward."""
 
-from __future__ import annotations
-
+import contextlib
 import os
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from clusters.api import Cluster
 from clusters.tools import locked
-
-if TYPE_CHECKING:
-    import contextlib
-    from pathlib import Path
-
-    from clusters.api import Cluster
 
 KEEP_VARIABLE = "ROLLBOOK_KEEP_CLUSTER"
 DEFAULT_TAG = "dev"

@@ -5,8 +5,6 @@ and `machine` reverts their changes to the machine. This module defines the proc
 their readiness checks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import http.client
@@ -16,11 +14,11 @@ import ssl
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from clusters import logs, machine, pidfd
@@ -39,9 +37,6 @@ from clusters.tools import (
     until,
     which,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
 
 # These ports are chosen to avoid common defaults, the NodePort range, and the ephemeral range.
 API_PORT = 26443

@@ -1,7 +1,5 @@
 """Utilities shared by all providers: subprocesses, polling, locks, kubectl, and Helm."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json
@@ -11,16 +9,11 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from clusters.api import ClusterError, UnsupportedError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from clusters.api import Cluster
-
+from clusters.api import Cluster, ClusterError, UnsupportedError
 
 SYSTEM_PATH = "/usr/local/sbin:/usr/sbin:/sbin"
 """System directories that may be missing from a regular user's PATH."""

@@ -1,7 +1,5 @@
 """Starts pods that call a service continuously (``traffic.py``), and reads their results."""
 
-from __future__ import annotations
-
 import time
 
 from scenes.stage import wait_until

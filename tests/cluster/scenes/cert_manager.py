@@ -4,26 +4,20 @@ cert-manager's admission webhook does not run. It would record the requester of 
 check the approver's permissions, but the controller depends on neither.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import datetime as dt
 import json
 import subprocess
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
 
 from tests.support.timeouts import TIMEOUT
 
-from clusters import ClusterError, Kubectl, UnsupportedError, until
+from clusters import Cluster, ClusterError, Kubectl, UnsupportedError, until
 from clusters.testbed import Testbed
 from clusters.tools import tool_env
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from clusters import Cluster
 
 
 @contextlib.contextmanager

@@ -1,7 +1,5 @@
 """Installs Rollbook with a known password, and with a service account that is an administrator."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import copy
@@ -9,18 +7,14 @@ import hashlib
 import http.client
 import random
 import urllib.parse
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 from tests.support.timeouts import TIMEOUT
 
+from clusters import Cluster, Helm, Kubectl
 from scenes.release import CHART, RELEASE_NAMESPACE, SHARED, installed
 from scenes.stage import wait_until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from clusters import Cluster, Helm, Kubectl
 
 PASSWORD = "a-long-password"
 SECRET = "nacos-admin"

@@ -4,8 +4,6 @@
 receives exactly the images that a real image registry would.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,19 +1,14 @@
 """Provides the image of the chart's etcd to nodes that cannot pull it."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import yaml
 
+from clusters import Cluster
 from clusters.testbed import Testbed
 from scenes.release import CHART
-
-if TYPE_CHECKING:
-    from clusters import Cluster
 
 SLOW_DISK = (
     "--set-json",

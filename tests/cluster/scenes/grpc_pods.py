@@ -1,7 +1,5 @@
 """Manifests of gRPC servers and clients, which mount this machine's gRPC libraries."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """A service under load that has an offline pod and a canary at 0%, and a database beside it."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 

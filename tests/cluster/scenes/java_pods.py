@@ -5,8 +5,6 @@ call to a provider, which responds with the name of its pod. Only pods without `
 given the registry's address; annotated pods connect through their sidecar's relay.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import http.client

@@ -1,15 +1,12 @@
 """Polls the registry through its Kubernetes Service, using a new connection for each lookup."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import threading
 import time
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
-if TYPE_CHECKING:
-    from scenes.config_center import InstalledRegistry
+from scenes.config_center import InstalledRegistry
 
 
 class Lookups:

@@ -1,7 +1,5 @@
 """Installs Rollbook with values-production.yaml and the Secrets that those values require."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

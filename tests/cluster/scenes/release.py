@@ -1,19 +1,13 @@
 """Installs, upgrades and uninstalls Rollbook on the test cluster."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from clusters.tools import Kubectl, run
+from clusters.tools import Helm, Kubectl, run
 from scenes.stage import wait_until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from clusters.tools import Helm
 
 ROOT = Path(__file__).parents[3]
 RELEASE_NAMESPACE = "rollbook-system"

@@ -1,20 +1,16 @@
 """Deploys applications and callers to a namespace, and reads the callers' logs."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json
 import subprocess
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.support.timeouts import LONG_TIMEOUT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 SCRIPTS = Path(__file__).with_name("pod_programs")
 POD_SCRIPTS = (

@@ -5,8 +5,6 @@ They are based on Prometheus Operator 0.93 (``monitoring.coreos.com/v1``) and ce
 adding a field.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The previous release of Rollbook, and the data that must survive an upgrade from it."""
 
-from __future__ import annotations
-
 import json
 import re
 

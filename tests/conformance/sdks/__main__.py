@@ -1,7 +1,5 @@
 """Build all clients that this machine can build."""
 
-from __future__ import annotations
-
 import sys
 
 from sdks.builds import BUILDS, GRPC_BUILDS, BuildError, MissingError

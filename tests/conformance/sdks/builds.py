@@ -4,23 +4,18 @@ Builds are cached outside the checkout, in directories named after a digest of t
 in a temporary directory, which is renamed on success.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib
 import os
 import shutil
 import sys
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from clusters.api import ClusterError
 from clusters.tools import cache_root, run, which
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 CLIENTS = Path(__file__).resolve().parent.parent / "clients"
 

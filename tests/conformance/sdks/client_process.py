@@ -1,23 +1,19 @@
 """Runs an official client in a subprocess, sends it commands, and records its events."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 import os
 import signal
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from sdks.builds import BUILDS
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
 
 BEFORE_FULL_SYNC = 120.0
 """The seconds to wait for a configuration change after a client reconnects.

@@ -1,19 +1,12 @@
 """A fault-injecting proxy for the HTTP, gRPC, and UDP traffic between a client and the registry."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-from sdks.registry_process import GRPC_PORT_OFFSET, free_port_pair
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from sdks.registry_process import RestartableRegistry
+from sdks.registry_process import GRPC_PORT_OFFSET, RestartableRegistry, free_port_pair
 
 _POLL = re.compile(rb"^GET /nacos/v1/ns/instance/list\?", re.MULTILINE)
 _CONFIG_REQUEST = re.compile(rb"^(GET|POST) /nacos/v1/cs/configs(/listener)?[? ]", re.MULTILINE)

@@ -1,7 +1,5 @@
 """Dubbo and Spring applications, and the checks that run against both a standalone registry and the chart."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,23 +1,18 @@
 """Runs the gRPC libraries' xDS clients, and the servers that they call, as processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import re
 import sys
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 
 import grpc
 
 from sdks.builds import CLIENTS, GRPC_BUILDS
 from sdks.registry_process import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-    from pathlib import Path
 
 PYTHON_SOURCES = CLIENTS / "grpc-python"
 

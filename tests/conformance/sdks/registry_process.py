@@ -1,24 +1,19 @@
 """Registry processes for Nacos clients, which compute the gRPC port from the HTTP port."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
 from urllib.parse import urlencode
 
 import aiohttp
+from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
 from tests.support.timeouts import TIMEOUT
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.support.network.certificates import Authority
 
 GRPC_PORT_OFFSET = 1000
 """The offset that Nacos clients add to the HTTP port to find the gRPC port."""

@@ -1,7 +1,5 @@
 """Schemathesis hooks for API constraints that JSON Schema cannot express."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import unquote, urlencode
 

@@ -4,10 +4,10 @@ A record is modeled as a tuple of the fields that the tests vary, or ``None`` if
 written value is unique.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, NamedTuple
+import random
+from collections.abc import Callable, Hashable, Mapping
+from typing import Any, NamedTuple
 
 from tests.support.storage.linearizability import IMPOSSIBLE
 
@@ -21,10 +21,6 @@ from rollbook_registry.naming.model.record_kinds import (
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Hashable, Mapping
 
 Record = tuple[Any, ...] | None
 

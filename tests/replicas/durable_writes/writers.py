@@ -1,25 +1,19 @@
 """Clients that write durable records to all replicas concurrently and record their request history."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import itertools
 import random
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import aiohttp
 from tests.support.storage.linearizability import IMPOSSIBLE, Contradiction, Operation, contradiction
 from tests.support.timeouts import TIMEOUT
 
-from durable_writes.records import KINDS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from durable_writes.records import Record, Request
-    from fleet import Fleet, ReplicaProcess
+from durable_writes.records import KINDS, Record, Request
+from fleet import Fleet, ReplicaProcess
 
 WRITERS_PER_REPLICA = 3
 """Each writer is bound to one replica, so a stalled replica blocks only its own writers."""

@@ -1,15 +1,10 @@
 """Injects faults of random type and duration into one replica at a time."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+import random
+from collections.abc import Callable
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-
-    from fleet.fleet import Fleet, ReplicaProcess
+from fleet.fleet import Fleet, ReplicaProcess
 
 
 class Faults:

@@ -1,7 +1,5 @@
 """Registry processes on emulated hosts, like the pods of a StatefulSet."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -12,18 +10,15 @@ import secrets
 import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import aiohttp
 from tests.support.programs.debian_packages import NoPackage, unpacked
 from tests.support.timeouts import LONG_TIMEOUT
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from fleet.network import EmulatedNetwork, Host
-
+from fleet.network import EmulatedNetwork, Host
 
 HTTP, SESSIONS = 8848, 7848
 """The ports that every replica listens on. Nacos gRPC clients use 9848."""

@@ -4,8 +4,6 @@ The publishers never stop sending heartbeats. A subscriber that sees an instance
 therefore found a bug, regardless of any replica or network faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -13,22 +11,18 @@ import json
 import os
 import random
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import AsyncIterator, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import aiohttp
 from tests.support.timeouts import LONG_TIMEOUT
 
-from fleet.fleet import until
+from fleet.fleet import Fleet, ReplicaProcess, until
+from fleet.official import OfficialClient
 from rollbook import Client, events
 from rollbook.clock import StallAwareClock
 from rollbook.model import Entry
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Sequence
-
-    from fleet.fleet import Fleet, ReplicaProcess
-    from fleet.official import OfficialClient
-    from rollbook.model.identifiers import ServiceKey
+from rollbook.model.identifiers import ServiceKey
 
 SCALE = float(os.environ.get("ROLLBOOK_REPLICAS_LOAD", "1"))
 """The scale factor for the load. A value of 1 runs 2,000 instances and 200 subscribers."""

@@ -4,8 +4,6 @@ Each host is an unnamed network namespace that exists only while this process ho
 left behind even if the tests crash.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools
@@ -13,12 +11,9 @@ import os
 import shutil
 import socket
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from fleet.wire import DelayedLink
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 PROGRAMS = ("ip", "nft", "nsenter", "unshare", "setpriv")
 

@@ -1,17 +1,10 @@
 """Official Nacos clients for the background load. Each registers instances and subscribes to a service."""
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from fleet.fleet import HTTP
+from fleet.fleet import HTTP, Fleet
 from sdks import BUILDS, MissingError, Sdk, entry
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from fleet.fleet import Fleet
 
 KINDS = ("python", "java", "node", "java1")
 """Two clients with gRPC, and two with HTTP heartbeats and UDP pushes."""

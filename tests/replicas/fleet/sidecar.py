@@ -1,22 +1,15 @@
 """A sidecar process, and a caller that continuously looks up services through it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import aiohttp
 
-from fleet.fleet import until
+from fleet.fleet import Fleet, until
 from fleet.load import SERVICES
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from fleet.fleet import Fleet
 
 LOOKUP_INTERVAL = 0.02
 """Seconds between lookups."""

@@ -3,18 +3,14 @@
 This stands in for netem, which not all kernels provide.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl
 import os
 import struct
 from collections import deque
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from fleet.network import Host
+from fleet.network import Host
 
 _TUNSETIFF = 0x400454CA
 _IFF_TAP, _IFF_NO_PI = 0x0002, 0x1000

@@ -1,7 +1,5 @@
 """Clients that publish, read, watch, log in, and revoke credentials, and record the results in a history."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -9,20 +7,16 @@ import itertools
 import json
 import random
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import AsyncIterator
+from typing import NamedTuple
 
 import aiohttp
 from tests.support.timeouts import TIMEOUT
 
-from fleet import until
+from fleet import Fleet, until
 from guarantees.history import VALID, History, Operation
 from rollbook import Client, events
 from rollbook.model.configs import compute_md5
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from fleet import Fleet
 
 ADMINISTRATOR, PASSWORD = "nacos", "a-long-password"
 

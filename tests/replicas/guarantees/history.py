@@ -4,8 +4,6 @@ Porcupine checks each configuration and each credential as a linearizable regist
 stale data, an operation's interval is widened before the check, so that it can take effect earlier or later.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import functools

@@ -9,8 +9,6 @@ stale and empty disks, and clock drift. ``observer.py`` checks the invariants. `
 simulator itself: each mutation disables one protocol rule and must violate an invariant.
 """
 
-from __future__ import annotations
-
 from simulation.run import Result, simulate
 
 __all__ = ["Result", "simulate"]

@@ -1,7 +1,5 @@
 """Replay one simulation seed, or run a range of seeds."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Simulated clients: publishers with heartbeats, an operator, and subscribers."""
 
-from __future__ import annotations
-
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model import Entry

@@ -1,7 +1,5 @@
 """Mutations of the replication protocol. Each breaks one rule, which the simulation must detect."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import msgspec

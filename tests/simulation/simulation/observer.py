@@ -1,15 +1,8 @@
 """Checks the replication invariants against the complete state of the simulation."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook_registry.replication.core.outbox import ClusterEvent
-from simulation.clients import ANCHOR, Publisher, service_key
+from simulation.clients import ANCHOR, BaseClient, Publisher, service_key
 from simulation.world import InvariantViolation
-
-if TYPE_CHECKING:
-    from simulation.clients import BaseClient
 
 AGREE = "all replicas agree after recovery"
 KEPT = "no acknowledged registration is lost while its client sends heartbeats"

@@ -1,15 +1,10 @@
 """Fault plans. Each injects faults based on the seed and enables the invariants that apply to it."""
 
-from __future__ import annotations
+from collections.abc import Callable
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
+from simulation.run import Run
 from simulation.world import InvariantViolation
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from simulation.run import Run
 
 
 class Plan(NamedTuple):

@@ -1,9 +1,7 @@
 """A simulated replica: the real catalog, expiry and Distro core with a simulated clock."""
 
-from __future__ import annotations
-
 import random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -18,9 +16,7 @@ from rollbook_registry.replication.core.bootstrap import SavedReplicaState
 from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from rollbook_registry.replication.core.messages import decode_peer_message, encode_peer_message
 from rollbook_registry.replication.core.outbox import ClusterEvent
-
-if TYPE_CHECKING:
-    from simulation.world import VirtualNetwork, World
+from simulation.world import VirtualNetwork, World
 
 TICK = 0.25
 SNAPSHOT_INTERVAL = 5.0

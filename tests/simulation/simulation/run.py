@@ -1,11 +1,10 @@
 """Sets up and runs the simulation for a seed."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import traceback
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 from rollbook.model import Entry
 from rollbook_registry.replication.core.distro import DistroProtocol
@@ -15,9 +14,6 @@ from simulation.clients import ANCHOR, HttpPublisher, OperatorPublisher, Publish
 from simulation.observer import Observer
 from simulation.replica import Node
 from simulation.world import InvariantViolation, VirtualNetwork, World
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 RECOVERY_SECONDS = 90.0
 """Recovery time after the last fault: 60 s to hide orphans, plus 30 s for restored leases to expire."""

@@ -1,7 +1,5 @@
 """Virtual time, the order of events, and the network between replicas and clients."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from typing import Any

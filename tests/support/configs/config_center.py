@@ -1,7 +1,5 @@
 """Opens a configuration center directly on a store, without a server."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

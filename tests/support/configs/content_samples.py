@@ -1,7 +1,5 @@
 """Sample configurations: typical files with their expected findings, and files that are slow to parse."""
 
-from __future__ import annotations
-
 import itertools
 import string
 import sys

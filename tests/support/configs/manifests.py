@@ -1,7 +1,5 @@
 """Builds manifests and runs the CLI against a registry in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

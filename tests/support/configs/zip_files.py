@@ -1,7 +1,5 @@
 """Builds zip files the way other tools write them, and uploads them to a registry."""
 
-from __future__ import annotations
-
 import io
 import warnings
 import zipfile

@@ -1,7 +1,5 @@
 """Updates and compiles the console's message catalogs. Run it with ``make translations``."""
 
-from __future__ import annotations
-
 import ast
 import io
 import sys

@@ -1,7 +1,5 @@
 """Launches the system's Chromium and registers sample data for the console tests."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 

@@ -1,7 +1,5 @@
 """Sets up the users who propose and review changes, and the clients that a gray release can select."""
 
-from __future__ import annotations
-
 import contextlib
 
 import aiohttp

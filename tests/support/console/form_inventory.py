@@ -4,8 +4,6 @@ Each test has its own copy of `SEED`, in which ``{name}`` is the name of a names
 An API call is a method and a path, followed by an optional body. Paths default to the test's namespace.
 """
 
-from __future__ import annotations
-
 import io
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Simulates a browser without JavaScript that opens console pages and submits forms."""
 
-from __future__ import annotations
-
 import contextlib
 from html.parser import HTMLParser
 

@@ -3,8 +3,6 @@
 All of them connect from the loopback address but register another one, as they would in Docker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """Checks a page for accessibility problems such as low contrast, overflow, and small touch targets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 _SCRIPT = Path(__file__).with_suffix(".js").read_text()

@@ -1,7 +1,5 @@
 """Sample data for an online shop: pods, Nacos clients, databases, configurations, and users."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

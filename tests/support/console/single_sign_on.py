@@ -1,7 +1,5 @@
 """A real OpenID Connect provider (npm's ``oidc-provider``) and a proxy that acts as an Ingress."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Configurations of the size and style that Spring teams keep: 300 lines, Chinese comments, and CRLF."""
 
-from __future__ import annotations
-
 PROD = "5c1f0b7e-93d2-4a61-8f07-2b6d4e9a1c35"
 TEST = "e07a4c19-6b3f-4d85-a2c0-91f7d3b8e642"
 PASSWORD = "Winter#Tea42"

@@ -1,7 +1,5 @@
 """Renders the current chart and the oldest chart that can be upgraded, and caches the results."""
 
-from __future__ import annotations
-
 import functools
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Validates a spec against the chart's CRDs without a Kubernetes API server."""
 
-from __future__ import annotations
-
 import functools
 import re
 from pathlib import Path

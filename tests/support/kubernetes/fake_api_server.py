@@ -1,7 +1,5 @@
 """A fake Kubernetes API server, and a factory for test pods."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

@@ -1,7 +1,5 @@
 """Rollbook's CRDs and custom resources for the emulated API server. No CRD is installed at first."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

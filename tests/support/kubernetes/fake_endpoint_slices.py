@@ -1,7 +1,5 @@
 """Adds Services and EndpointSlices to the emulated API server."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import re

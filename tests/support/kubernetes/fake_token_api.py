@@ -1,7 +1,5 @@
 """Issues service account tokens and fakes the Kubernetes discovery, JWKS, TokenReview, and pod endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Runs Rollbook's components against a fake Kubernetes API server, as processes or within the test."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -25,6 +23,9 @@ from tests.support.timeouts import TIMEOUT
 from rollbook_common.settings.declarations import settings_command
 from rollbook_sidecar import app as sidecar_app
 from rollbook_sidecar.settings import SidecarSettings
+lazy from rollbook_common.kubernetes.kubernetes_api import KubeApi
+lazy from rollbook_operator.app import OperatorApp
+lazy from rollbook_operator.settings import OperatorSettings
 
 CONFIGURATION = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/rollbook-webhook"
 TIMES = ("--heartbeat-interval", "1s", "--unhealthy-after", "3s", "--remove-after", "6s")
@@ -171,11 +172,6 @@ class InProcessOperator(InProcessComponent):
         self._app = None
 
     async def _run(self):
-        # The operator is slow to import, and most suites that use this module do not need it.
-        from rollbook_common.kubernetes.kubernetes_api import KubeApi  # noqa: PLC0415
-        from rollbook_operator.app import OperatorApp  # noqa: PLC0415
-        from rollbook_operator.settings import OperatorSettings  # noqa: PLC0415
-
         settings = parse_settings(OperatorSettings, *self._flags)
         async with KubeApi.from_kubeconfig(settings.kubeconfig, user_agent="rollbook-operator") as kube:
             self._app = OperatorApp(settings, kube, health_host="127.0.0.1")

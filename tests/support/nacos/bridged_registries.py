@@ -1,12 +1,10 @@
 """Two registries and the bridges between them, as real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
@@ -16,9 +14,6 @@ from tests.support.network.ports import free_port
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
 
 from rollbook import Client
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 COMMAND = (sys.executable, "-m", "rollbook_bridge")
 

@@ -1,7 +1,5 @@
 """Acts as the applications and the operator of a Nacos server, real or fake, through its public APIs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

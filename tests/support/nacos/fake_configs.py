@@ -1,7 +1,5 @@
 """The configuration part of the fake Nacos server."""
 
-from __future__ import annotations
-
 import base64
 import fnmatch
 import hashlib

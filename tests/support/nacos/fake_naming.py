@@ -1,7 +1,5 @@
 """The service discovery part of the fake Nacos server."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

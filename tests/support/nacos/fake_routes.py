@@ -1,7 +1,5 @@
 """Maps HTTP routes and gRPC request types to the methods of the fake Nacos server."""
 
-from __future__ import annotations
-
 ROUTES = {}
 RPCS = {}
 

@@ -3,8 +3,6 @@
 Tests that use the ``nacos`` fixture also run against a real server. Correct this fake when the two differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """The endpoints of the fake Nacos server that report its users, clients, and subscriptions."""
 
-from __future__ import annotations
-
 import json
 
 from tests.support.nacos.fake_configs import read_config_key

@@ -1,7 +1,5 @@
 """The ``nacos`` fixture, which is a fake unless ``NACOS_HOME`` or ``NACOS_ADDRESS`` selects a real server."""
 
-from __future__ import annotations
-
 import os
 import re
 

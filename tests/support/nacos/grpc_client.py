@@ -1,7 +1,5 @@
 """A low-level Nacos gRPC client. It sends nothing automatically, so tests control every message."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A client for the Nacos HTTP APIs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import NamedTuple

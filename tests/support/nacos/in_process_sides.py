@@ -1,7 +1,5 @@
 """Two registries and the bridges between them, all in the test's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from unittest import mock

@@ -1,7 +1,5 @@
 """Runs ``rollbook migration status`` and related commands against a registry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

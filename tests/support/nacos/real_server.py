@@ -1,7 +1,5 @@
 """Starts the Nacos distribution that ``NACOS_HOME`` names, without writing to that directory."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

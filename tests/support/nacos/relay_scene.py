@@ -1,7 +1,5 @@
 """A registry, an operator session, and a sidecar that relays the Nacos connections of one pod."""
 
-from __future__ import annotations
-
 import functools
 import time
 

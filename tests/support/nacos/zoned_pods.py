@@ -1,7 +1,5 @@
 """Builds pod reports with a workload, a zone, and a ready time, as the operator does."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 from rollbook_common.kubernetes.pod_report_format import ReportedState

@@ -1,7 +1,5 @@
 """A fixture that keeps a suite from contacting other machines. Import it in a ``conftest.py``."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

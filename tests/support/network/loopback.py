@@ -4,8 +4,6 @@ The registry health-checks persistent instances, and the made-up addresses in te
 hosts. The restriction does not apply inside network namespaces that a test creates.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

@@ -1,7 +1,5 @@
 """Free ports for servers that cannot choose one themselves."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

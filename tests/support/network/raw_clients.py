@@ -1,7 +1,5 @@
 """Socket-level HTTP clients for testing slow, stalled, and malformed requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

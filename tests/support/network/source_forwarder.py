@@ -1,7 +1,5 @@
 """Forwards TCP connections from a chosen loopback address, so that a server sees different sources."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """A frame encoder and fake connections for testing WebSockets without a network."""
 
-from __future__ import annotations
-
 import struct
 
 UPGRADE = (

@@ -1,7 +1,5 @@
 """Checks of CPU time whose results do not depend on the speed of the machine."""
 
-from __future__ import annotations
-
 import time
 
 GROWTH = 16

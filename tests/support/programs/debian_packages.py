@@ -1,7 +1,5 @@
 """Extracts Debian packages into the cache without installing them."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Runs the code blocks of the documentation on this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Simulates file descriptor exhaustion."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

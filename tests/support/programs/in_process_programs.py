@@ -1,7 +1,5 @@
 """Runs programs in the test's event loop. Tests control them and read their logs as with a process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """Runs a program that can report which modules it has imported and which tasks it is running."""
 
-from __future__ import annotations
-
 import signal
 import sys
 

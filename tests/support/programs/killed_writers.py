@@ -3,8 +3,6 @@
 They are forked from a server that has imported everything once, so a hundred of them take seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import multiprocessing

@@ -1,7 +1,5 @@
 """A replacement for the clocks that components accept as arguments."""
 
-from __future__ import annotations
-
 
 class ManualClock:
     """A clock that advances only when a test sets ``now``."""

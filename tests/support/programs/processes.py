@@ -1,7 +1,5 @@
 """Runs Rollbook's components as subprocesses and exposes their logs, metrics, and memory usage."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -10,14 +8,11 @@ import re
 import signal
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import aiohttp
 from tests.support.network import loopback
+from tests.support.network.certificates import Authority
 from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
-
-if TYPE_CHECKING:
-    from tests.support.network.certificates import Authority
 
 
 class LoggedProcess:

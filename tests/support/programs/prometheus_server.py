@@ -3,8 +3,6 @@
 The Debian package is only extracted, because installing it would start a service on port 9090.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

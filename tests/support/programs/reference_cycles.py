@@ -1,7 +1,5 @@
 """Finds the reference cycles that connections leave behind, whichever library their objects belong to."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

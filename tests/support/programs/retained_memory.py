@@ -1,7 +1,5 @@
 """Measures the memory that a piece of code leaves allocated."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 

@@ -1,7 +1,5 @@
 """Runs a program in a pseudo-terminal so that tests can read its screen."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -1,7 +1,5 @@
 """A catalog with its timer wheel and a controlled clock, and functions that create its inputs."""
 
-from __future__ import annotations
-
 import random
 import sys
 

@@ -5,8 +5,6 @@ registrations in one dictionary and recomputes the visible instances on every qu
 incremental merging or expiry show up as differences.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -17,30 +17,23 @@ The second covers syntax checks and diffs of expensive content::
     .venv/bin/pytest -s tests/unit/registry/console/test_content_costs.py
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
 import socket
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
 import msgspec
 from tests.support.nacos.grpc_client import connected
 from tests.support.programs.cpu_time import measure_slowdown
-from tests.support.registry.request_costs import MIB
+from tests.support.registry.request_costs import MIB, FilledRegistry
 from tests.support.timeouts import LONG_TIMEOUT
 
 from rollbook import protocol
 from rollbook.model import Entry
 from rollbook_common.nacos.payload import Payload, encode_payload
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.support.registry.request_costs import FilledRegistry
 
 MAX_STALL_MS = 100
 MAX_ADDED_MIB = 64

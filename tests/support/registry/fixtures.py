@@ -1,7 +1,5 @@
 """Fixtures for tests that use in-process registries. Import them in a ``conftest.py``."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,9 +1,7 @@
 """Runs the login service without HTTP, using a real store, cheap password hashes, and a manual clock."""
 
-from __future__ import annotations
-
 import random
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
@@ -13,9 +11,6 @@ from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.sqlite.store import SqliteStore
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 CHEAP = ScryptCost(2, 1, 1)
 HERE = "10.0.0.1"

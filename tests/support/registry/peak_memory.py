@@ -1,7 +1,5 @@
 """Fills a registry process with configurations and measures its peak memory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

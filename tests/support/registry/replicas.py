@@ -1,7 +1,5 @@
 """In-process registry replicas that communicate over loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

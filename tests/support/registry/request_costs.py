@@ -4,8 +4,6 @@ The stall is the longest CPU time between two event loop iterations, so other pr
 affect it. The client shares the registry's event loop and heap, which adds a little to both results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes
@@ -15,8 +13,9 @@ import random
 import re
 import time
 import tracemalloc
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import aiohttp
 from tests.support.registry.logins import CHEAP, SECRET
@@ -38,9 +37,6 @@ from rollbook_registry.configs.core.records import (
 )
 from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.runtime.garbage_collection import YOUNG_OBJECTS
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 MIB = 1024 * 1024
 

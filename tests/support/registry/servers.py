@@ -1,7 +1,5 @@
 """In-process registries that listen on real sockets, and clients for them."""
 
-from __future__ import annotations
-
 import contextlib
 
 import aiohttp

@@ -1,7 +1,5 @@
 """The registry's subscriptions on top of a simulated catalog."""
 
-from __future__ import annotations
-
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
 

@@ -1,7 +1,5 @@
 """Runs all cases of a test against one registry, which avoids starting a registry for each case."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import reprlib

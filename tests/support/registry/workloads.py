@@ -1,7 +1,5 @@
 """Builds pods from those that `tests/cluster/record_pods.py` has recorded, and reports them to a registry."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import json

@@ -1,7 +1,5 @@
 """Sample instance lists for the sidecar's cache file, and a writer for crash tests."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rollbook.model import Instance

@@ -1,7 +1,5 @@
 """A real sidecar that mounts configurations for an application whose reload endpoint a test controls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

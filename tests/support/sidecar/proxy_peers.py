@@ -1,7 +1,5 @@
 """Scripted upstreams and raw clients for the proxy's tests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

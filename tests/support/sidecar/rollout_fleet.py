@@ -1,7 +1,5 @@
 """A real registry with clients that react to the new content of a rollout."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A scriptable xDS client that uses Envoy's generated classes, and gRPC backends for real clients."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """A data directory with either store, on which tests run registries and `rollbook-records`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

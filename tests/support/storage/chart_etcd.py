@@ -1,7 +1,5 @@
 """Real etcd members that are prepared and started the way the Helm chart does it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

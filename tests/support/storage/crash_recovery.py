@@ -1,7 +1,5 @@
 """Kills a registry process during writes and checks that every acknowledged write survives."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

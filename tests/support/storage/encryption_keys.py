@@ -1,7 +1,5 @@
 """Encryption keys for tests."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 

@@ -3,8 +3,6 @@
 The members run on loopback or on emulated hosts (see ``tests/replicas/fleet``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -13,7 +11,6 @@ import signal
 import subprocess
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import aiohttp
 from tests.support.network.ports import free_port
@@ -21,9 +18,7 @@ from tests.support.timeouts import TIMEOUT
 
 from clusters.recipe import CONDA_ENVIRONMENTS
 from clusters.testbed import Testbed
-
-if TYPE_CHECKING:
-    from fleet.network import Host
+from fleet.network import Host
 
 
 @functools.cache

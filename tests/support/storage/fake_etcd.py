@@ -3,8 +3,6 @@
 It supports revisions, transactions, historical range reads, watches, compaction, and authentication.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

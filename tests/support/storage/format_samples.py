@@ -5,8 +5,6 @@ on the Python path. The files in ``tests/fixtures/format-1`` were written this w
 except for ``configs.jsonl`` and ``deleted-config``, which come from the first versions that wrote them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -12,14 +12,10 @@ after all operations that had already completed on the same replica.
 Linearizability is a local property, so each record's history is checked separately.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from typing import Any, Final
 
 IMPOSSIBLE: Final = object()
 """Returned by an effect if the observed response is impossible for the given record value."""

@@ -1,7 +1,5 @@
 """Encodes and parses record exports that fit in memory."""
 
-from __future__ import annotations
-
 import io
 from typing import NamedTuple
 

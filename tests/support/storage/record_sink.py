@@ -1,7 +1,5 @@
 """A sink for the records of an etcd store."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.support.timeouts import TIMEOUT

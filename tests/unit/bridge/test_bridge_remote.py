@@ -1,7 +1,5 @@
 """The bridge's client for the remote side, against a real Rollbook registry and against Nacos."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Tests that run the bridge between a registry and Nacos. Set ``NACOS_HOME`` to use a real Nacos server."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Behaviors of Nacos that the bridge relies on. With ``NACOS_HOME``, these tests validate the fake."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.driver import NacosError

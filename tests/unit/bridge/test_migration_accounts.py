@@ -1,7 +1,5 @@
 """Tests how ``rollbook migration status`` compares users and their permissions."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests how ``rollbook migration status`` compares configurations and gray releases."""
 
-from __future__ import annotations
-
 import base64
 import json
 

@@ -4,8 +4,6 @@ There is no Kubernetes cluster here, so an upgrade of the release restarts a bri
 that the chart derives from the values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

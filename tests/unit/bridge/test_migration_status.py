@@ -1,7 +1,5 @@
 """Tests ``rollbook migration status`` against a registry and Nacos."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """The bridge works only in namespaces that exist on the remote side."""
 
-from __future__ import annotations
-
 import re
 
 import aiohttp

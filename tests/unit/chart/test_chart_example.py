@@ -1,7 +1,5 @@
 """Tests the manifests and programs of the sample application in ``examples/orders``."""
 
-from __future__ import annotations
-
 import contextlib
 import http.server
 import json

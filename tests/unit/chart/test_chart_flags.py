@@ -1,7 +1,5 @@
 """Tests that the chart's flags and defaults match the settings of each component."""
 
-from __future__ import annotations
-
 import importlib
 import re
 from pathlib import Path

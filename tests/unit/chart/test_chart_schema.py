@@ -1,7 +1,5 @@
 """Tests that ``values.schema.json`` declares exactly the keys of ``values.yaml`` and rejects other keys."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

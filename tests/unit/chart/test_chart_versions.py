@@ -1,7 +1,5 @@
 """Tests the Dockerfile, and that the chart, images, and Python package share one version."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

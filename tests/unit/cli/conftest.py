@@ -1,7 +1,5 @@
 """Fixtures that capture the CLI's logs and keep it from contacting other servers on this machine."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

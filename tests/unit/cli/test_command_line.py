@@ -1,7 +1,5 @@
 """Tests the output, warnings and exit codes of ``rollbook`` against real registries and sidecars."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

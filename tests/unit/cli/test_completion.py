@@ -1,7 +1,5 @@
 """Tests for shell completion, with names from a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

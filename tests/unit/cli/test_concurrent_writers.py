@@ -4,8 +4,6 @@ Each test holds one write just before its commit and lets a rival write in that 
 the same registry or another replica that shares its etcd.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Connection errors name their cause and the next step, and ``rollbook version`` survives them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

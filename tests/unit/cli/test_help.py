@@ -1,7 +1,5 @@
 """Conventions that apply to every command: ``-h``, complete summaries, nouns and ``--no-headers``."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """``rollbook login`` and contexts, with real registries."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """``rollbook login`` succeeds only if later commands can use the login."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer
 

@@ -1,7 +1,5 @@
 """Tests that commands show namespace titles, accept them, and suggest namespaces."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook.model import ServiceCount

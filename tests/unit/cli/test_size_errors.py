@@ -1,7 +1,5 @@
 """Oversized input is rejected with the limit of the field, however it arrives and however large it is."""
 
-from __future__ import annotations
-
 import json
 import random
 from urllib.parse import urlencode

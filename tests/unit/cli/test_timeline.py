@@ -1,7 +1,5 @@
 """The timeline and the suspects of an outage in the CLI."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests that commands do not write to a Rollbook namespace in which no pod would see the result."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 

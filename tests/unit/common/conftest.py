@@ -1,7 +1,5 @@
 """Provides the in-process registry fixtures."""
 
-from __future__ import annotations
-
 from tests.support.registry.fixtures import registry, start, tls
 
 __all__ = ["registry", "start", "tls"]

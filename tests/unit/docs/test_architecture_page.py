@@ -1,7 +1,5 @@
 """The architecture page's table of rules points to files that exist."""
 
-from __future__ import annotations
-
 from tests.support.programs.doc_examples import ROOT
 
 

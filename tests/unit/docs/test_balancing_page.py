@@ -1,7 +1,5 @@
 """The manual lists every load balancing strategy."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

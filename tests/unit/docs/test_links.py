@@ -1,7 +1,5 @@
 """References to the manual and links between files resolve. ``make docs`` checks the links within it."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

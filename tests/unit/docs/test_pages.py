@@ -1,7 +1,5 @@
 """Runs the code blocks of every page as a reader would, or validates them against the code."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import json

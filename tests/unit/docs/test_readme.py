@@ -1,7 +1,5 @@
 """Tests that the English and Chinese READMEs agree with the benchmarks, the chart, and each other."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Tests that the generated reference tables are current and complete."""
 
-from __future__ import annotations
-
 import re
 from unittest.mock import MagicMock
 

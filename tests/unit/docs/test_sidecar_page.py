@@ -1,7 +1,5 @@
 """The pages about the sidecar mention only existing flags, and their systemd unit is valid."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

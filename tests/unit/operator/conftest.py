@@ -1,7 +1,5 @@
 """Fixtures for the operator and the webhook: emulated API server and registry."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import copy

@@ -1,7 +1,5 @@
 """Tests for pods that are excluded from all services even though their sidecar or SDK registers them."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook.events import Confirmed

@@ -1,7 +1,5 @@
 """Tests for pods in several services, from the annotations to the sidecar and the registry."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

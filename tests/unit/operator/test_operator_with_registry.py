@@ -1,7 +1,5 @@
 """Tests for pod exclusion and ConfigMap publishing, run against a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

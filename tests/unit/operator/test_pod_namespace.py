@@ -1,7 +1,5 @@
 """Tests that a pod has one Rollbook namespace, which applies to everything that it does and never changes."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the operator's client for the registry HTTP API, using TLS and token authentication."""
 
-from __future__ import annotations
-
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer

@@ -1,7 +1,5 @@
 """Tests for the operators of two Kubernetes clusters that connect to the same registry."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -1,7 +1,5 @@
 """Provides registries that live for one test."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import SimulatedCatalog
 from tests.support.registry.fixtures import (

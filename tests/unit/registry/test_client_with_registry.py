@@ -1,7 +1,5 @@
 """Tests for the SDK against a running registry, over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 
@@ -11,6 +9,7 @@ from tests.support.registry.servers import Registry
 from tests.support.timeouts import NEVER, TIMEOUT, until
 
 from rollbook import protocol
+from rollbook.client import Client
 from rollbook.errors import Problem
 from rollbook.patterns import Pattern
 from rollbook_registry.api.sessions.core.message_handlers import MAX_BARRIER_TIMEOUT
@@ -181,8 +180,6 @@ async def test_client_fails_over_to_the_next_address(start, tmp_path):
     first, second = await start(), await start(data_dir=tmp_path / "second")
     client = await first.client()
     await client.wait_connected()
-    from rollbook.client import Client  # noqa: PLC0415  # the fixture supports only one address
-
     async with Client(first.address, second.address, ssl=first.tls) as both:
         both.put(an_entry())
         await both.confirmed(a_ref())

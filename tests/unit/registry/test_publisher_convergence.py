@@ -1,7 +1,5 @@
 """Tests that a publisher and the registry converge on the same instances after they diverge."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

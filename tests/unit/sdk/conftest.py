@@ -1,7 +1,5 @@
 """Fixtures that run a registry for the duration of a test."""
 
-from __future__ import annotations
-
 from tests.support.registry.fixtures import registry, start, tls
 
 __all__ = ["registry", "start", "tls"]

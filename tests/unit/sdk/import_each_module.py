@@ -7,8 +7,6 @@ of its own. Starting hundreds of interpreters would take minutes. Instead, this 
 compiles the sources once, without running any Rollbook code, and then forks for each module.
 """
 
-from __future__ import annotations
-
 import ast
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """Tests for the cache that limits both the number and the size of its entries."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

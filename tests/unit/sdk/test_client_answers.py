@@ -1,7 +1,5 @@
 """Tests that pending SDK calls finish when they are rejected or canceled, or when the client closes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """How the SDK connects and reconnects: addresses, names, TLS, tokens, jitter."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """SDK tests that kill, suspend, and restart real registry and application processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests for the clock that excludes time during which the process was stalled."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

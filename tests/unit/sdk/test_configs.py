@@ -1,7 +1,5 @@
 """Tests for configuration subscriptions against a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

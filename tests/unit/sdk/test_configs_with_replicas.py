@@ -1,7 +1,5 @@
 """Tests that a client receives configuration versions in order and stays current when replicas fail."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

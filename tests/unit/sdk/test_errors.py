@@ -1,7 +1,5 @@
 """Problems as RFC 9457 details and as exceptions."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Annotated, Literal
 

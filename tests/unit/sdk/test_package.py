@@ -1,7 +1,5 @@
 """Tests for the package's exports, type annotations, and imports."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.resources
 import inspect

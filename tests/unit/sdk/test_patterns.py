@@ -1,7 +1,5 @@
 """Tests for wildcard patterns that match service names."""
 
-from __future__ import annotations
-
 import fnmatch
 
 import pytest

@@ -1,7 +1,5 @@
 """The structured fields of errors."""
 
-from __future__ import annotations
-
 import pickle
 
 import msgspec

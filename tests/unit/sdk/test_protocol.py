@@ -1,7 +1,5 @@
 """The session protocol's messages and their encodings."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import get_args

@@ -1,7 +1,5 @@
 """Tests that the SDK's public names remain available."""
 
-from __future__ import annotations
-
 import importlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for metadata selectors and instance filters."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for a subscriber's view of a service, which retains instances during a registry's initial sync."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS

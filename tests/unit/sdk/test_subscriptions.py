@@ -1,7 +1,5 @@
 """Tests for SDK subscriptions: selections, change streams, and listing services over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

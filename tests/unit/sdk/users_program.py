@@ -4,8 +4,6 @@
 unused if it does not detect the error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from typing import assert_type

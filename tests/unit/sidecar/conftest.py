@@ -1,10 +1,7 @@
 """A fake registry that sends frames over a real WebSocket, and sidecars that connect to it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING
 
 import aiohttp
 import pytest
@@ -14,6 +11,7 @@ from tests.support.registry.fixtures import pytest_asyncio_loop_factories
 from tests.support.timeouts import TIMEOUT, until
 
 from rollbook import protocol
+from rollbook.errors import Problem
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
 from rollbook.model.digest import compute_list_digest, format_digest
@@ -21,9 +19,6 @@ from rollbook.model.identifiers import ServiceKey, format_instance_key
 from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
-
-if TYPE_CHECKING:
-    from rollbook.errors import Problem
 
 __all__ = ["pytest_asyncio_loop_factories"]
 

@@ -1,7 +1,5 @@
 """Tests the DNS server with a real registry. `tests/interop` has the tests with real clients."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

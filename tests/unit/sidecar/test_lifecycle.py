@@ -1,7 +1,5 @@
 """Tests for registration, health checks, and draining, using an in-process sidecar."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import ssl

@@ -1,7 +1,5 @@
 """Tests how an application reaches other Rollbook namespaces, using a real registry and sidecar."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """How the sidecar finds connections to other Nacos servers in the kernel's socket tables."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Tests that instances with port 0, such as Dubbo consumers, are discoverable but receive no traffic."""
 
-from __future__ import annotations
-
 
 async def test_instance_with_port_0_is_listed_but_gets_no_traffic(registry, run, instance, service):
     registry.lists[service("orders")] = [instance(0), instance(81)]

@@ -1,7 +1,5 @@
 """Tests that run ``rollbook-sidecar`` as a real process."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

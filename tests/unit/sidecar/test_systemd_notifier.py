@@ -1,7 +1,5 @@
 """Tests for systemd notifications, using a fake notification socket."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Tests the cluster drivers without a cluster, including driver selection and process supervision."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that the linearizability checker accepts valid histories and rejects impossible histories."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a reserved port is not handed out again, even to another process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

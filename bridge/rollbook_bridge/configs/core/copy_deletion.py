@@ -4,18 +4,19 @@ A copy is deleted after its original has been deleted. An outage or data loss at
 original disappear, so each planned deletion must then pass `check_deletion`.
 """
 
-from __future__ import annotations
+from collections.abc import Sequence
 
-from typing import TYPE_CHECKING
-
+from rollbook.model.config_responses import ConfigInfo
 from rollbook.model.configs import BRIDGE_SOURCE_PREFIX
-from rollbook_bridge.configs.core.versions_and_steps import EXPORT, IMPORT, Step, is_exported, is_replaceable
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.config_responses import ConfigInfo
-    from rollbook_bridge.configs.core.versions_and_steps import Policy, Version
+from rollbook_bridge.configs.core.versions_and_steps import (
+    EXPORT,
+    IMPORT,
+    Policy,
+    Step,
+    Version,
+    is_exported,
+    is_replaceable,
+)
 
 
 def plan_local_deletion(local: Version, policy: Policy) -> Step | None:

@@ -10,18 +10,19 @@ Dubbo providers write configurations on whichever side they run. Those must stay
 never receive a source and are never overwritten or deleted.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.config_details import MAX_SEARCH_TAG_LENGTH, MAX_TAGS
+from rollbook.model.config_responses import ConfigInfo
 from rollbook.model.configs import (
     CONFIG_TYPES,
     DEFAULT_CONFIG_TYPE,
+    ConfigKey,
     compute_md5,
     make_config_key,
 )
@@ -37,12 +38,6 @@ from rollbook_bridge.configs.core.versions_and_steps import (
     is_replaceable,
 )
 from rollbook_common.nacos.messages import UNSET_CONFIG_TYPES
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.config_responses import ConfigInfo
-    from rollbook.model.configs import ConfigKey
 
 HANDOVER: Final = "handover"
 """The ``reason`` for a step that transfers ownership of a configuration to the other side."""

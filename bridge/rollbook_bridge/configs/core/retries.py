@@ -1,7 +1,5 @@
 """Decides when to retry a configuration that could not be copied, and which errors are transient."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rollbook.backoff import compute_backoff

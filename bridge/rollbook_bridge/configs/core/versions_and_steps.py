@@ -1,16 +1,11 @@
 """The state of a configuration on one side, and the steps that the bridge can plan for it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from rollbook.model.config_details import MAX_SEARCH_TAG_LENGTH
+from rollbook.model.config_responses import ConfigInfo
 from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, DEFAULT_CONFIG_TYPE
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.config_responses import ConfigInfo
 
 IMPORT: Final = "import"
 EXPORT: Final = "export"

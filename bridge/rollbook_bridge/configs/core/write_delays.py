@@ -10,17 +10,12 @@ condition that the destination is unchanged, so only one of them makes a given w
   a later change alone for long enough that the old replica has stopped.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook_bridge.configs.core.copy_rules import HANDOVER
-from rollbook_bridge.configs.core.versions_and_steps import IMPORT
-
-if TYPE_CHECKING:
-    from rollbook_bridge.configs.core.versions_and_steps import Step
+from rollbook_bridge.configs.core.versions_and_steps import IMPORT, Step
 
 SETTLE_TIME: Final = 1.0
 """How long a destination that someone else has changed must stay unchanged before it is overwritten."""

@@ -4,17 +4,13 @@ A server can alter or ignore a write, and another program can undo it. Each repe
 the destination's history and notify its clients, so a replica makes only a few for one state of the source.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Hashable
+from typing import Final
 
 from rollbook_bridge.configs.core.copy_rules import NOT_CONVERGING
 from rollbook_bridge.configs.core.versions_and_steps import Step
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
 
 MAX_WRITES: Final = 3
 STABLE_TIME: Final = 600.0

@@ -1,15 +1,14 @@
 """Finds the configurations and namespaces that Nacos would serve after MySQL had run a script."""
 
-from __future__ import annotations
-
 import gzip
 import math
 import os
 import time
 import zlib
+from collections.abc import Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
@@ -17,15 +16,10 @@ from rollbook.model.configs import CONFIG_TYPES, guess_config_type, make_config_
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_cli.configs.sql.script import Script
 from rollbook_cli.configs.sql.statements import CHUNK_BYTES, ScriptError
-from rollbook_cli.configs.sql.tables import to_bytes
+from rollbook_cli.configs.sql.tables import Row, to_bytes
 from rollbook_common.configs.archive import ArchivedConfig, Loss
 from rollbook_common.files.text_encoding import decode_chunks
 from rollbook_common.program.progress import Progress
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_cli.configs.sql.tables import Row
 
 BASE_SECONDS: Final = 20
 SECONDS_PER_MIB: Final = 10

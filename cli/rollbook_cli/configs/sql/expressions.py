@@ -3,23 +3,17 @@
 The script never reaches a database engine, so it has no way to access files.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import fnmatch
 import operator
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from sqlglot import exp
 
 from rollbook_cli.configs.sql.statements import ScriptError
-from rollbook_cli.configs.sql.tables import collate, to_bytes, to_number
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_cli.configs.sql.tables import Row, Table, Value
+from rollbook_cli.configs.sql.tables import Row, Table, Value, collate, to_bytes, to_number
 
 MAX_VALUE_BYTES: Final = 16 * 1024 * 1024
 

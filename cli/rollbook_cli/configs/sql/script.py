@@ -3,12 +3,11 @@
 A statement that could change one of those tables is either applied or rejected, but never skipped.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from sqlglot import exp
 from sqlglot.dialects.mysql import MySQL
@@ -16,12 +15,7 @@ from sqlglot.errors import SqlglotError
 
 from rollbook_cli.configs.sql.expressions import Scope, require_only
 from rollbook_cli.configs.sql.statements import NAME, TABLE, ScriptError, StatementReader, unquote
-from rollbook_cli.configs.sql.tables import KEYS, Table, to_bytes
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_cli.configs.sql.tables import Row, Value
+from rollbook_cli.configs.sql.tables import KEYS, Row, Table, Value, to_bytes
 
 MAX_TOKENS: Final = 500_000
 ROW_BYTES: Final = 1000

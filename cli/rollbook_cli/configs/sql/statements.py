@@ -4,13 +4,9 @@ sqlglot needs all of its input in memory, and reads it one character at a time. 
 the rows of other tables as they stream past, and replaces each string with its index in a list.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator
+from typing import Final, NamedTuple
 
 CHUNK_BYTES: Final = 1024 * 1024
 MAX_STATEMENT_BYTES: Final = 64 * 1024 * 1024

@@ -1,7 +1,5 @@
 """The three tables that hold the configurations of a Nacos server."""
 
-from __future__ import annotations
-
 import re
 from types import EllipsisType
 from typing import Final, NamedTuple

@@ -1,18 +1,12 @@
 """The bridge checks of ``rollbook doctor``, which interpret a bridge's response to ``GET /status``."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
-from rollbook_common.api.bridge_report import NOT_ATTEMPTED
+from rollbook_cli.diagnose.doctor.findings import ClusterFinding
+from rollbook_common.api.bridge_report import NOT_ATTEMPTED, BridgeReport
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_cli.diagnose.doctor.findings import ClusterFinding
-    from rollbook_common.api.bridge_report import BridgeReport
 
 MAX_NAMED_ITEMS: Final = 5
 MAX_PENDING_SECONDS: Final = 30

@@ -1,11 +1,10 @@
 """Requests ``/healthz`` to find out whether a server is a registry, sidecar or bridge, and checks it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
-from typing import TYPE_CHECKING, Literal
+from collections.abc import AsyncIterator
+from typing import Literal
 from urllib.parse import urlsplit
 
 import click
@@ -20,9 +19,6 @@ from rollbook_cli.diagnose.doctor.registry.store import check_store
 from rollbook_cli.diagnose.doctor.server import CONNECT_TIMEOUT, Server
 from rollbook_common.api.bridge_report import BridgeReport
 from rollbook_common.api.installation import InstallationReport
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 class _OpenApiInfo(msgspec.Struct):

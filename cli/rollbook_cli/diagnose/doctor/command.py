@@ -1,7 +1,5 @@
 """The options of ``rollbook doctor``, its choice of servers, and its comparison of their versions."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

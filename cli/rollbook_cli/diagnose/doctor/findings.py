@@ -1,7 +1,5 @@
 """The result type and the thresholds that the checks of ``rollbook doctor`` share."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

@@ -5,20 +5,21 @@ the sidecar images, the trusted CAs, and pods that lack their configuration file
 in all Kubernetes namespaces, so the checks do not need to know the name of the Helm release.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import datetime as dt
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator
+from typing import Any, Final
 
 import click
 import msgspec
+lazy import aiohttp
+lazy from cryptography import x509
 
 from rollbook_cli.diagnose.doctor.bridge import check_bridge
-from rollbook_cli.diagnose.doctor.findings import CERTIFICATE_WARNING_DAYS
+from rollbook_cli.diagnose.doctor.findings import CERTIFICATE_WARNING_DAYS, ClusterFinding
 from rollbook_cli.diagnose.doctor.trust import check_trust
 from rollbook_common.api.bridge_report import BridgeReport
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER, find_missing_configs
@@ -35,12 +36,7 @@ from rollbook_common.kubernetes.namespace_users import (
     warn_of_shared_default,
 )
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from rollbook_cli.diagnose.doctor.findings import ClusterFinding
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
+lazy from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 
 SELECTOR: Final = "app.kubernetes.io/part-of=rollbook"
 
@@ -65,10 +61,6 @@ MAX_NAMED_PODS: Final = 3
 
 async def check_cluster(kube: KubeApi, versions: dict[str, str]) -> AsyncIterator[ClusterFinding]:
     """Check Rollbook's Kubernetes objects, and add the version of each workload to ``versions``."""
-    import aiohttp  # noqa: PLC0415  # see open_http
-
-    from rollbook_common.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
-
     try:
         workloads = [item for path in WORKLOAD_PATHS for item in await _list_items(kube, path, SELECTOR)]
         if not workloads:
@@ -154,8 +146,6 @@ async def _check_namespace_rules(kube: KubeApi, registry: dict[str, Any]) -> lis
 
 async def _check_bridge_pod(kube: KubeApi, pod: dict[str, Any]) -> list[ClusterFinding]:
     """Read a bridge's status through the API server, because pods are rarely reachable from a workstation."""
-    from rollbook_common.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
-
     name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
     port = pod["spec"]["containers"][0]["ports"][0]["containerPort"]
     path = f"/api/v1/namespaces/{namespace}/pods/{name}:{port}/proxy/status"
@@ -238,8 +228,6 @@ def check_webhook_certificate(configuration: dict[str, Any], now: dt.datetime) -
 
     The webhook creates a new CA with each serving certificate, so the CA's expiry stands in for both.
     """
-    from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
-
     subject = f"certificate of webhook {configuration['metadata']['name']}"
     try:
         expiry = max(

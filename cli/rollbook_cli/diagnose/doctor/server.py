@@ -1,18 +1,14 @@
 """The server that ``rollbook doctor`` checks, and the settings for connecting to it."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlsplit
+
+lazy import aiohttp
 
 from rollbook.net.tls_context import make_verifying_context
 from rollbook_cli.connection.api_client import ApiClient, parse_at_option
-
-if TYPE_CHECKING:
-    import aiohttp
-
 
 CONNECT_TIMEOUT: Final = 5.0
 

@@ -4,19 +4,18 @@ A running registry keeps its previous certificate and its open connections, so i
 Secret until it restarts.
 """
 
-from __future__ import annotations
-
 import base64
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
 
-from rollbook_cli.diagnose.doctor.findings import CERTIFICATE_WARNING_DAYS
+lazy from cryptography import x509
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.hashes import SHA256
+lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+from rollbook_cli.diagnose.doctor.findings import CERTIFICATE_WARNING_DAYS, ClusterFinding
 from rollbook_common.kubernetes import trusted_cas
 from rollbook_common.net.tls import read_validity_period
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from rollbook_cli.diagnose.doctor.findings import ClusterFinding
 
 SUBJECT: Final = "trusted CAs"
 
@@ -45,10 +44,6 @@ def check_tls_secret(
 
 
 def _find_certificate_fault(chain: bytes, key: bytes, host: str, now: float) -> str:
-    from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
-    from cryptography.exceptions import UnsupportedAlgorithm  # noqa: PLC0415
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key  # noqa: PLC0415
-
     try:
         certificate = x509.load_pem_x509_certificate(chain)
         validity = read_validity_period(chain)
@@ -75,9 +70,6 @@ def _find_certificate_fault(chain: bytes, key: bytes, host: str, now: float) -> 
 
 def describe_cas(cas: Sequence[str]) -> str:
     """Name each CA with its fingerprint, because a replacement often has the same subject."""
-    from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
-    from cryptography.hazmat.primitives.hashes import SHA256  # noqa: PLC0415
-
     described = []
     for pem in cas[:MAX_DESCRIBED_CAS]:
         ca = x509.load_pem_x509_certificate(pem.encode())

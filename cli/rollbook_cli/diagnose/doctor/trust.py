@@ -5,27 +5,22 @@ notice when the operator is not delivering them. They are also compared with the
 serves, which can be older than the one in the Secret.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import re
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
+from rollbook_cli.diagnose.doctor.findings import ClusterFinding, Level
 from rollbook_cli.diagnose.doctor.tls_secret import SUBJECT, check_tls_secret, describe_cas
 from rollbook_common.kubernetes import trusted_cas
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.pods import is_active
 from rollbook_common.net.tls import find_certificates, read_validity_period
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from rollbook_cli.diagnose.doctor.findings import ClusterFinding, Level
-    from rollbook_common.kubernetes.kubernetes_api import KubeApi
+lazy from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 
 MAX_NAMED_PODS: Final = 50
 
@@ -68,8 +63,6 @@ class PodTrust(NamedTuple):
 
 async def check_trust(kube: KubeApi, operator: Mapping[str, Any]) -> list[ClusterFinding]:
     """Check the installation that an operator belongs to. Return no findings if it uses no CA file."""
-    from rollbook_common.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
-
     containers = operator["spec"]["template"]["spec"].get("containers") or [{}]
     env = _read_environment(containers[0])
     arguments = dict(argument.partition("=")[::2] for argument in containers[0].get("args", ()))
@@ -116,8 +109,6 @@ async def _check_replica(
     kube: KubeApi, replica: Mapping[str, Any], installation: Installation, pods: Sequence[PodTrust]
 ) -> list[ClusterFinding]:
     """Read a replica's certificate through the API server, because pods are rarely reachable directly."""
-    from rollbook_common.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
-
     name, namespace = replica["metadata"]["name"], replica["metadata"]["namespace"]
     ports = [port for container in replica["spec"]["containers"] for port in container.get("ports", ())]
     number = next(port["containerPort"] for port in ports if port.get("name") == "http")

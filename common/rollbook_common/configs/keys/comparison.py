@@ -1,21 +1,17 @@
 """Finds the keys, values and list items in which two configurations differ."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter
+from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from rollbook.parsers.findings import ContentError
 from rollbook_common.configs.keys.model import Key, KeyedContent, extend_name, format_name, relax_part
 from rollbook_common.configs.keys.syntax_tree import LIST
 from rollbook_common.configs.secret_masking import MASK
 from rollbook_common.configs.text_diff import match_lines
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterator
 
 ADDED: Final = "added"
 """Only the source has the value, so promoting the difference adds it to the target."""

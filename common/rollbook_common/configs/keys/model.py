@@ -5,13 +5,12 @@ document overrides an earlier one. Trees contain no references to parents, becau
 reference counting to free them.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import re
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.parsers.findings import (
     ContentError,
@@ -31,11 +30,9 @@ from rollbook_common.configs.keys.syntax_tree import (
     read_properties,
 )
 from rollbook_common.configs.secret_masking import MASK, find_secrets
+lazy from rollbook_common.configs.keys.yaml_reader import read_yaml
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    Path = tuple[str | int, ...]
+type Path = tuple[str | int, ...]
 
 DEFAULT_PROFILE: Final = ""
 """Stands for the documents that apply regardless of the active profile."""
@@ -177,8 +174,6 @@ class KeyedContent:
             self.error = str(error)
 
     def _read_documents(self) -> None:
-        from rollbook_common.configs.keys.yaml_reader import read_yaml  # noqa: PLC0415  # slow to import
-
         read = {"json": read_json, "properties": read_properties, "yaml": read_yaml}[self.type]
         for count, node in enumerate(read(self.text, self.documents), 1):
             if count > MAX_VALUES:

@@ -1,7 +1,5 @@
 """Finds the edits that applications will not see, or that change more than the user has named."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from typing import Final

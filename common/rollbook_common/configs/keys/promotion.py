@@ -5,12 +5,11 @@ edited text is then parsed, and it is accepted only if its values equal those of
 all edits with side effects, such as a change to a YAML anchor that other keys share.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from rollbook.errors import Problem
 from rollbook.parsers.findings import ContentError
@@ -30,6 +29,7 @@ from rollbook_common.configs.keys.model import (
     PROFILE_KEY,
     Key,
     KeyedContent,
+    Path,
     format_name,
     relax_name,
     relax_part,
@@ -46,11 +46,6 @@ from rollbook_common.configs.keys.text_edits import (
     format_key,
     quote,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from rollbook_common.configs.keys.model import Path
 
 _JSON_LITERAL: Final = re.compile(r"true|false|null|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
 _NEEDS_BRACKETS: Final = re.compile(r"(?![A-Za-z0-9_][A-Za-z0-9_-]*\Z)[^.\[\]]+")

@@ -1,24 +1,18 @@
 """Finds the values that an edit changes indirectly or not at all, and the placeholders that it breaks."""
 
-from __future__ import annotations
-
 import graphlib
 import itertools
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from rollbook.phrases import Phrase
-from rollbook_common.configs.keys.model import DEFAULT_PROFILE, relax_part, split_name
+from rollbook_common.configs.keys.model import DEFAULT_PROFILE, KeyedContent, Path, relax_part, split_name
+from rollbook_common.configs.keys.syntax_tree import Node
 from rollbook_common.configs.secret_masking import MASK
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_common.configs.keys.model import KeyedContent, Path
-    from rollbook_common.configs.keys.syntax_tree import Node
-
-    _Values = dict[Path, tuple[str, Node]]
-    """The name and the value of each key, by its relaxed path."""
+type _Values = dict[Path, tuple[str, Node]]
+"""The name and the value of each key, by its relaxed path."""
 
 MAX_PROFILES: Final = 20
 _MAX_DOCUMENTS: Final = 100

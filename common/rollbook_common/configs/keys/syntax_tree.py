@@ -4,19 +4,15 @@ Each reader adds the root of every document to a list, and yields the nodes as i
 therefore stop at a limit, and can use the nodes that precede a syntax error.
 """
 
-from __future__ import annotations
-
 import json
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from rollbook.parsers.findings import ContentError, make_depth_error
 from rollbook.parsers.properties_parser import read_entries
 from rollbook_common.configs.json_syntax import check_json
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 KEYED_TYPES: Final = frozenset({"json", "properties", "yaml"})
 SCALAR: Final = "scalar"

@@ -4,23 +4,18 @@ Values are copied verbatim from the source, apart from indentation. This module 
 every construct, because `promotion` parses the result and discards it if it is not what was intended.
 """
 
-from __future__ import annotations
-
 import bisect
 import json
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from rollbook_common.configs.keys.model import Key, KeyedContent, Path
 from rollbook_common.configs.keys.syntax_tree import LIST, MAY_BE_CONVERTED, SCALAR, Node
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_common.configs.keys.model import Key, KeyedContent, Path
-
-    NewEntries = dict[tuple[int, str], "Node | NewEntries"]
-    """The entries to add to a collection, by position and key. A nested dictionary is a new mapping."""
+type NewEntries = dict[tuple[int, str], "Node | NewEntries"]
+"""The entries to add to a collection, by position and key. A nested dictionary is a new mapping."""
 
 _INDENT: Final = re.compile(r"[ \t]*+(?:- ++)*+")
 _FIRST_INDENT: Final = re.compile(r"^([ \t]+)[^\s#]", re.MULTILINE)

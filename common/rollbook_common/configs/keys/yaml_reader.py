@@ -1,9 +1,8 @@
 """Builds syntax trees from PyYAML's events. This module is imported on first use, because PyYAML is large."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 import yaml
 
@@ -17,9 +16,6 @@ from rollbook_common.configs.keys.syntax_tree import (
     Node,
     open_collection,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _GAP: Final = re.compile(r"(?:\s++|#.*+)*+")
 _BEFORE_DASH: Final = re.compile(r"(?:\s++|#.*+|[&!]\S*+)*+")

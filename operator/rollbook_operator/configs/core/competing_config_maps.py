@@ -9,21 +9,18 @@ only in the owner's namespace and in the operator's own, so Kubernetes RBAC dete
 copy of the ConfigMap in another namespace gains nothing from it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
-from rollbook_operator.configs.core.config_map_parser import TRANSFER_TO, ProblemList, compute_digest
-from rollbook_operator.core.config_source_field import parse_source
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_operator.configs.core.config_map_parser import MapSummary
-    from rollbook_operator.core.config_source_field import PublishedConfig
-    from rollbook_operator.core.resource_kinds import ResourceName
+from rollbook.model.configs import ConfigKey
+from rollbook_operator.configs.core.config_map_parser import (
+    TRANSFER_TO,
+    MapSummary,
+    ProblemList,
+    compute_digest,
+)
+from rollbook_operator.core.config_source_field import PublishedConfig, parse_source
+from rollbook_operator.core.resource_kinds import ResourceName
 
 
 class ConfigOwners:

@@ -8,15 +8,14 @@ A ConfigMap can hold a megabyte of content in tens of thousands of keys, so the 
 I/O.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import dataclasses
 import difflib
 import hashlib
 import zlib
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.config_content_validation import check_config_content
@@ -27,6 +26,7 @@ from rollbook_common.kubernetes import pod_service_and_ports
 from rollbook_common.kubernetes.namespace_registration_rules import (
     KUBERNETES_NAMESPACE_REGEX,
     NO_NAMESPACE_RULES,
+    NamespaceRules,
 )
 from rollbook_common.rollouts.settings import (
     ACCEPTED_STEPS,
@@ -45,11 +45,6 @@ from rollbook_common.rollouts.settings import PUBLISH_LABEL as PUBLISH_LABEL  # 
 from rollbook_common.settings.parsing import ACCEPTED_BOOLEAN, parse_boolean, parse_duration
 from rollbook_operator.core.config_source_field import SOURCE_PREFIX, PublishedConfig
 from rollbook_operator.core.resource_kinds import ResourceName, precedence_key, resource_name
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 
 PREFIX: Final = "rollbook.io/"
 TYPE: Final = CONFIG_TYPE

@@ -4,23 +4,17 @@ Condition types and reasons are part of the API, whereas messages are meant only
 performs no I/O.
 """
 
-from __future__ import annotations
-
 import datetime as dt
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, Literal, NamedTuple
 
 from rollbook.balance.strategies import STRATEGIES
+from rollbook.errors import Problem
+from rollbook.model import Instance
 from rollbook.model.records import ServiceSettings
 from rollbook_operator.core.registry_errors import OTHER_CLUSTER, TRANSIENT_CODES
-from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName, resource_name
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.errors import Problem
-    from rollbook.model import Instance
-    from rollbook_operator.core.resource_kinds import CustomResource
-    from rollbook_operator.core.service_registrations import RegistrationCounts
+from rollbook_operator.core.resource_kinds import CustomResource, ResourceKind, ResourceName, resource_name
+from rollbook_operator.core.service_registrations import RegistrationCounts
 
 READY: Final = "Ready"
 HEALTHY: Final = "Healthy"

@@ -6,31 +6,25 @@ registry does not remember deleted records, so a resource that was denied a reco
 its status. This stops a waiting copy from taking over while the owner is being recreated.
 """
 
-from __future__ import annotations
-
 import dataclasses
+from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
+from rollbook.model import EntryRef
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
-from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook.model.records import PersistentInstance
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_operator.core.resource_kinds import (
+    CustomResource,
+    ResourceGeneration,
     ResourceName,
     precedence_key,
     resource_generation,
     resource_name,
 )
 from rollbook_operator.custom_resources.core import specs
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from rollbook.model import EntryRef
-    from rollbook.model.records import PersistentInstance
-    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
-    from rollbook_operator.core.resource_kinds import CustomResource, ResourceGeneration
-    from rollbook_operator.custom_resources.core.conditions import RecordOwner
+from rollbook_operator.custom_resources.core.conditions import RecordOwner
 
 
 @dataclasses.dataclass

@@ -3,13 +3,12 @@
 It assumes that the API server has already validated each spec against the CRD schema and applied defaults.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rollbook.model.identifiers import (
     DEFAULT_NAMESPACE,
     MAX_ID_LENGTH,
+    ServiceKey,
 )
 from rollbook.model.records import (
     RESOURCE_METADATA_KEY,
@@ -17,11 +16,7 @@ from rollbook.model.records import (
     ServiceSettings,
 )
 from rollbook_common.api.record_specs import parse_instance_spec, parse_policy_spec
-from rollbook_operator.core.resource_kinds import resource_name
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_operator.core.resource_kinds import CustomResource
+from rollbook_operator.core.resource_kinds import CustomResource, resource_name
 
 
 def parse_external_instance(

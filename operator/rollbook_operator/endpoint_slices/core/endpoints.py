@@ -4,24 +4,18 @@ The API server rejects a whole EndpointSlice if one address is invalid, so unusa
 here and reported instead.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from rollbook import balance
-from rollbook.model import identifiers
+from rollbook.model import Instance, identifiers
 from rollbook.model.identifiers import PORT_NAME_KEY
+from rollbook.model.traffic_split import Subset
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from rollbook.model import Instance
-    from rollbook.model.traffic_split import Subset
-    from rollbook_operator.endpoint_slices.core.service_annotations import ExposedService, ServicePort
+from rollbook_operator.endpoint_slices.core.service_annotations import ExposedService, ServicePort
 
 MAX_EXAMPLES: Final = 3
 """Number of instances or slices that an Event names for each problem."""

@@ -4,17 +4,12 @@ Kubernetes stops updating them, and also starts to mirror the abandoned Endpoint
 They belong to other controllers, so the operator only reports them.
 """
 
-from __future__ import annotations
+from collections.abc import Collection
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from rollbook_operator.core.resource_kinds import ResourceName
 from rollbook_operator.endpoint_slices.core.endpoints import format_examples
 from rollbook_operator.endpoint_slices.core.planner import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook_operator.core.resource_kinds import ResourceName
 
 _KUBERNETES_MANAGERS: Final = "endpointslice-controller.k8s.io,endpointslicemirroring-controller.k8s.io"
 

@@ -5,18 +5,13 @@ rebalanced between slices, and a change to one endpoint rewrites only its slice.
 its own, so an operator restart causes no writes.
 """
 
-from __future__ import annotations
-
 import itertools
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
 
 from rollbook_operator.core.resource_kinds import ResourceName
 from rollbook_operator.endpoint_slices.core.endpoints import SliceShape
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from rollbook_operator.endpoint_slices.core.service_annotations import ExposedService
+from rollbook_operator.endpoint_slices.core.service_annotations import ExposedService
 
 MANAGED_BY_LABEL: Final = "endpointslice.kubernetes.io/managed-by"
 MANAGER: Final = "endpoint-slices.rollbook.io"

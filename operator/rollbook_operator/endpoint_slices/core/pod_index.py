@@ -4,21 +4,14 @@ Kubernetes keeps replacing pods while the registry is unreachable or in its init
 sees those changes, so its entries can correct an outdated instance list.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable
 
 import msgspec
 
-from rollbook.model import Instance
+from rollbook.model import Entry, EntryRef, Instance
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 
 
 class PodIndex:

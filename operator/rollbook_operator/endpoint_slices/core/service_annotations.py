@@ -4,20 +4,15 @@ While the annotations are malformed, the Service keeps its last valid source. Ig
 namespace or group would send traffic to a different service, and frozen endpoints would go stale.
 """
 
-from __future__ import annotations
-
 import difflib
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Any, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.filters import InstanceFilter, parse_cluster_names
 from rollbook.model import identifiers
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_operator.core.pod_annotations import CLUSTER, GROUP, KNOWN_ANNOTATIONS, NAMESPACE, PREFIX
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 
 ENDPOINTS_FROM: Final = f"{PREFIX}endpoints-from"
 SERVICE_ANNOTATIONS: Final = (NAMESPACE, GROUP, ENDPOINTS_FROM, CLUSTER)

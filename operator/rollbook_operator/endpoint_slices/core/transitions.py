@@ -1,14 +1,9 @@
 """Decides which published endpoints to keep although the instance list does not contain them."""
 
-from __future__ import annotations
+from collections.abc import Collection, Iterable
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from rollbook_operator.endpoint_slices.core.endpoints import EndpointGroups
-    from rollbook_operator.endpoint_slices.core.planner import PublishedEndpoint
+from rollbook_operator.endpoint_slices.core.endpoints import EndpointGroups
+from rollbook_operator.endpoint_slices.core.planner import PublishedEndpoint
 
 
 def keep_inherited(groups: EndpointGroups, inherited: Iterable[PublishedEndpoint]) -> None:

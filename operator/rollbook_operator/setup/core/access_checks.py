@@ -1,8 +1,7 @@
 """Finds the changes that would disconnect clients or remove a protection."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from rollbook_common.api.encryption import NO_KEY, clean_key_line
 from rollbook_common.files.text_encoding import decode_text
@@ -13,12 +12,7 @@ from rollbook_common.kubernetes.namespace_users import (
     name_users,
     warn_of_shared_default,
 )
-from rollbook_operator.setup.core.release import Obstacle
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_operator.setup.core.release import Cluster, Plan, Registry
+from rollbook_operator.setup.core.release import Cluster, Obstacle, Plan, Registry
 
 _EFFECTS_OF_ENABLING: Final = {
     "registry.nacos.auth": "Nacos clients that connect without the annotation would have to log in",

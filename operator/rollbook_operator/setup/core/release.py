@@ -1,18 +1,13 @@
 """What the checks know about the running release, the planned release, and the cluster."""
 
-from __future__ import annotations
-
 import dataclasses
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
 
 import msgspec
 
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from rollbook_common.kubernetes.namespace_users import NamespaceUser
+from rollbook_common.kubernetes.namespace_users import NamespaceUser
 
 
 class Registry:

@@ -1,20 +1,15 @@
 """Runs all checks, and explains their result to the person who runs Helm."""
 
-from __future__ import annotations
-
 import math
 import textwrap
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import yaml
 
 from rollbook_operator.setup.core.access_checks import check_access
+from rollbook_operator.setup.core.release import Cluster, Obstacle, Plan
 from rollbook_operator.setup.core.storage_checks import check_storage
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook_operator.setup.core.release import Cluster, Obstacle, Plan
 
 
 def find_obstacles(plan: Plan, cluster: Cluster) -> list[Obstacle]:

@@ -1,16 +1,10 @@
 """Finds the changes that would lose durable records, and the volumes that could not be created."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from rollbook_operator.core.quantities import parse_quantity
-from rollbook_operator.setup.core.release import Obstacle
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_operator.setup.core.release import Cluster, Plan, Registry
+from rollbook_operator.setup.core.release import Cluster, Obstacle, Plan, Registry
 
 _TOPOLOGY_GUIDE: Final = "docs/guides/change-topology.md"
 

@@ -1,14 +1,10 @@
 """Lets Helm upgrade and roll back a release whose backup volume has been expanded."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from rollbook_operator.core.quantities import parse_quantity
 from rollbook_operator.webhook.core.injection import Injection
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 def review_claim_update(old: Mapping[str, Any], new: Mapping[str, Any]) -> Injection:

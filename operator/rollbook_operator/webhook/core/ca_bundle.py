@@ -1,13 +1,9 @@
 """Gives a sidecar its trusted CAs in a form that the operator can update while the pod is running."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, BUNDLE_KEY, SOURCE_ANNOTATION
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _FIELD_PATH: Final = f"metadata.annotations['{BUNDLE_ANNOTATION}']"
 

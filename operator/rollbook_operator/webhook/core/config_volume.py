@@ -6,14 +6,14 @@ that mount the volume can reach them. The sidecar keeps its own state in a secon
 application sees nothing that a ConfigMap volume would not contain.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
 from rollbook_common.configs.mount_options import parse_config_files, parse_reload_target
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.application_containers import find_main_container
+from rollbook_operator.core.pod_annotations import PodConfig
 from rollbook_operator.core.quantities import parse_quantity
 from rollbook_operator.webhook.core import nested_mounts
 from rollbook_operator.webhook.core.drain_hooks import HOOKS_PORT
@@ -24,11 +24,6 @@ from rollbook_operator.webhook.core.sidecar_resources import (
     MEMORY_PER_FILE_MIB,
     XDS_MEMORY_MIB,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from rollbook_operator.core.pod_annotations import PodConfig
 
 CONFIG_VOLUME: Final = "rollbook-configs"
 CONFIG_DIR: Final = "/etc/rollbook/configs"

@@ -1,15 +1,10 @@
 """Builds the ``preStop`` hooks, and derives the drain timeout and linger time from the grace period."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
 
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_operator.core.pod_annotations import PodConfig
+from rollbook_operator.core.pod_annotations import PodConfig
 
 HOOKS_PORT: Final = 8850
 DRAIN_HEADER: Final = "X-Rollbook-Drain"

@@ -5,13 +5,12 @@ that drain the pod. This module performs no I/O. Injection is idempotent, becaus
 the webhook again on a pod that it has already patched.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import itertools
 import json
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
@@ -20,6 +19,7 @@ from rollbook_common.kubernetes.extra_services import encode_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_namespace import STARTED_IN, choose_pod_namespace
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, BUNDLE_KEY, MAX_BUNDLE_CHARS
+from rollbook_common.net.nacos_servers import NacosServer
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.env_patch import append_items
 from rollbook_operator.core.injection_obstacles import (
@@ -29,6 +29,7 @@ from rollbook_operator.core.injection_obstacles import (
     find_sidecar,
     read_drain_secret,
 )
+from rollbook_operator.core.pod_annotations import PodConfig
 from rollbook_operator.core.pod_entries import find_combined_problems, find_extra_services
 from rollbook_operator.core.readiness_gate_rules import create_gate_patch, needs_default_gate
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
@@ -63,13 +64,6 @@ from rollbook_operator.webhook.core.sidecar_resources import (
     raise_memory_limit,
 )
 from rollbook_operator.webhook.core.spring_and_dubbo_variables import create_spring_patch
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_common.net.nacos_servers import NacosServer
-    from rollbook_operator.core.pod_annotations import PodConfig
-
 
 CONFIGS_OFF: Final = "configurations are disabled (set configs.enabled in the Rollbook chart)"
 

@@ -1,27 +1,21 @@
 """Enables the sidecar's Nacos relay, and points the pod's clients at it. This module performs no I/O."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_PORT
 from rollbook_operator.core.env_patch import append_variables
-from rollbook_operator.core.pod_annotations import NACOS_CLIENT, NAMESPACE
+from rollbook_operator.core.pod_annotations import NACOS_CLIENT, NAMESPACE, PodConfig
 from rollbook_operator.core.pod_report_builder import RELAY_PORT_VARIABLE
 from rollbook_operator.webhook.core.replaced_servers import (
+    Redirection,
     create_alias_patch,
     describe_settings,
     list_application_ports,
 )
 from rollbook_operator.webhook.core.spring_and_dubbo_variables import choose_relay_variables, read_environment
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_operator.core.pod_annotations import PodConfig
-    from rollbook_operator.webhook.core.replaced_servers import Redirection
 
 _TLS_OPTION: Final = re.compile(r"(nacos\.remote\.client\.rpc\.)?tls\.enable=true")
 """A client with this option would start a TLS handshake with the relay."""

@@ -5,18 +5,14 @@ unreachable. Configurations can contain passwords, so each container has a memor
 ``/dev/shm`` would need no volume, but all containers in a pod share it.
 """
 
-from __future__ import annotations
-
 import posixpath
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_operator.core.env_patch import append_items, append_variables, has_variable
 from rollbook_operator.webhook.core.config_volume import make_memory_volume
 from rollbook_operator.webhook.core.nested_mounts import get_mount_path
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 SNAPSHOT_VARIABLE: Final = {"name": "JM_SNAPSHOT_PATH", "value": "/rollbook"}
 SNAPSHOT_DIR: Final = f"{SNAPSHOT_VARIABLE['value']}/nacos"

@@ -5,16 +5,12 @@ a ConfigMap volume, and the sidecar does the same for Rollbook's volume. A mount
 file is mounted on it, and a directory otherwise.
 """
 
-from __future__ import annotations
-
 import posixpath
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import quote
 
 from rollbook_operator.core import pod_annotations
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
 
 MountKind = Literal["directory", "file", "unknown"]
 

@@ -5,19 +5,14 @@ configured. However, an alias applies to all ports of a host. A name is therefor
 can listen on every port that is listed for it.
 """
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Any, Final, NamedTuple
 
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_HOST, RELAY_PORT, SECOND_RELAY_HOST
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from rollbook_common.net.nacos_servers import NacosServer
+from rollbook_common.net.nacos_servers import NacosServer
 
 _CLUSTER_DOMAIN: Final = "cluster.local"
 _FIRST_UNPRIVILEGED_PORT: Final = 1024

@@ -1,12 +1,7 @@
 """Chooses the injected sidecar's user and privileges."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 OPENSHIFT_ANNOTATION: Final = "openshift.io/scc"  # names the pod's security context constraints
 

@@ -8,19 +8,14 @@ The configured values come from the chart value ``sidecar.resources`` and from t
 Throughout the module, ``section`` is either ``requests`` or ``limits``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
+from collections.abc import Iterator, Mapping
 from decimal import ROUND_CEILING, ROUND_FLOOR, Decimal
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from rollbook_operator.core.pod_annotations import PodConfig
 from rollbook_operator.core.quantities import parse_quantity, requests_within_limits
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from rollbook_operator.core.pod_annotations import PodConfig
 
 ResourceRequirements = dict[str, dict[str, Any]]
 

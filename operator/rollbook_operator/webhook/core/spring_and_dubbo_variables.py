@@ -9,20 +9,15 @@ kinds of Spring defaults that would fail calls during a rolling update or a regi
   down, so the probes of all pods would fail together.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final, NamedTuple
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.net.nacos_relay import RELAY_HOST, RELAY_PORT
 from rollbook_common.net.nacos_servers import find_server
 from rollbook_operator.core.env_patch import append_variables, has_variable, normalize_name
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
-    from rollbook_operator.webhook.core.replaced_servers import Redirection
+from rollbook_operator.webhook.core.replaced_servers import Redirection
 
 CACHE_VARIABLE: Final = {"name": "SPRING_CLOUD_LOADBALANCER_CACHE_TTL", "value": "1s"}
 RIBBON_VARIABLE: Final = {"name": "RIBBON_SERVERLISTREFRESHINTERVAL", "value": "1000"}

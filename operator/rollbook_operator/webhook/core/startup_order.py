@@ -8,12 +8,11 @@ Istio and Linkerd put their own containers first. Other injectors append theirs,
 both when it adds the sidecar and when it is invoked again.
 """
 
-from __future__ import annotations
-
 import json
 import re
+from collections.abc import Iterator, Mapping
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from rollbook.model.identifiers import is_loopback_host
@@ -25,15 +24,11 @@ from rollbook_common.kubernetes.mesh_containers import (
     is_named_after_mesh,
     is_native_sidecar,
 )
+from rollbook_operator.core.pod_annotations import PodConfig
 from rollbook_operator.webhook.core.config_volume import CONFIG_VOLUME, MAX_STARTUP_SECONDS
 from rollbook_operator.webhook.core.drain_hooks import HOOKS_PORT
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from rollbook_operator.core.pod_annotations import PodConfig
-
-    Container = Mapping[str, Any]
+type Container = Mapping[str, Any]
 
 _CNI_VALIDATORS: Final = {
     "istio-validation": "traffic.sidecar.istio.io/excludeOutboundPorts",

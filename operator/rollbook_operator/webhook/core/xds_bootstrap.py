@@ -1,21 +1,16 @@
 """Chooses the sidecar's xDS port, and points the pod's gRPC clients at it. This module performs no I/O."""
 
-from __future__ import annotations
-
 import itertools
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY, XDS_HOST, make_xds_bootstrap
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.env_patch import append_variables
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_operator.core.pod_annotations import PodConfig
+from rollbook_operator.core.pod_annotations import PodConfig
 
 FIRST_PORT: Final = 8851
 PORT_VARIABLE: Final = "ROLLBOOK_XDS_PORT"

@@ -1,26 +1,19 @@
 """The request that the handlers of the native API receive, whether it comes over HTTP or from the console."""
 
-from __future__ import annotations
-
 import abc
 import codecs
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import msgspec
+from aiohttp import web
 
 from rollbook.errors import Problem, problem_from_validation
 from rollbook.model.limits import MAX_BODY_BYTES, MAX_DESCRIPTION_LENGTH, METADATA_LIMIT, request_too_large
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.auth.audit import can_see_authors
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from aiohttp import web
-
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 _FIELD_LIMITS: Final = {
     "metadata": METADATA_LIMIT,

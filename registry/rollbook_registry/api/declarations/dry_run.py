@@ -1,20 +1,20 @@
 """The ``dry_run`` parameter, which validates a write to durable records without applying it."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import web
 
+from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.parameters import make_boolean_parameter
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import (
+    ImmediateHandler,
+    ParameterValues,
+    ResponseSpec,
+    Route,
+)
 from rollbook_registry.storage.dry_run import begin_dry_run
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ImmediateHandler, ParameterValues
 
 DRY_RUN: Final = make_boolean_parameter(
     "dry_run",

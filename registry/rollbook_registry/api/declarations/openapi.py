@@ -5,24 +5,24 @@ docstrings. Generated clients name their methods and types after the operation I
 renaming one of those types or an operation changes the clients too.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
 
 import rollbook
 from rollbook.errors import HTTP_STATUS_BY_CODE, PROBLEM_CONTENT_TYPE, Problem, ProblemDetails
-from rollbook_registry.api.declarations.route_types import JSON, ResponseSpec, Route
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues, RouteParameter
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import (
+    JSON,
+    ParameterValues,
+    ResponseSpec,
+    Route,
+    RouteParameter,
+)
 
 OPENAPI_VERSION: Final = "3.1.0"
 OPENAPI_PATH: Final = "/openapi.json"

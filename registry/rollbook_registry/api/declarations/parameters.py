@@ -1,9 +1,7 @@
 """Path and query parameters that are shared by several routes."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from rollbook import selector
 from rollbook.errors import bad_value
@@ -29,10 +27,7 @@ from rollbook_common.settings.parsing import (
     parse_integer,
 )
 from rollbook_registry.api.declarations import schemas
-from rollbook_registry.api.declarations.route_types import RouteParameter
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.declarations.route_types import ParameterValues
+from rollbook_registry.api.declarations.route_types import ParameterValues, RouteParameter
 
 MAX_LONG_POLL: Final = 60.0
 

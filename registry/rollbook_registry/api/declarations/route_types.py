@@ -5,25 +5,18 @@ fast path, the console, and ``/openapi.json`` all work from this one description
 handler with a docstring and add a ``Route`` to the ``routes()`` method of its API class.
 """
 
-from __future__ import annotations
-
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from aiohttp import web
 
 from rollbook.errors import bad_value, unknown_query_parameter
 from rollbook_common.net.aiohttp_internals import SharedBodyResponse
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.auth.core.identity import ClientIdentity
-
+from rollbook_common.net.http_fast_path import FastPathRequest
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.auth.core.identity import ClientIdentity
 
 JSON: Final = "application/json"
 TEXT: Final = "text/plain"

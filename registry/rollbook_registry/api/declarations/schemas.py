@@ -4,8 +4,6 @@ These schemas are only documentation; the registry does not use them to validate
 the same patterns and limits as the validation code.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from rollbook import model

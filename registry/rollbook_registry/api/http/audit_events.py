@@ -4,31 +4,26 @@
 handler. The Nacos API and the console do their own routing, and therefore name their own actions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
 
 from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook_common.net.http_fast_path import FastPathRequest
 from rollbook_registry.api.declarations.dry_run import DRY_RUN
-from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.route_types import (
+    FastPathReply,
+    HttpReply,
+    ImmediateHandler,
+    ParameterValues,
+    Route,
+)
 from rollbook_registry.api.serving.auditing import ROUTINE_ACTIONS, audit_reply, format_target
 from rollbook_registry.auth.audit import AuditedRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.declarations.route_types import (
-        FastPathReply,
-        ImmediateHandler,
-        ParameterValues,
-        Route,
-    )
-    from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.core.identity import ClientIdentity
 
 _INSTANCE: Final = "/services/{service}/instances/{key}"
 _GRAY: Final = "/configs/{dataId}/gray/{gray}"

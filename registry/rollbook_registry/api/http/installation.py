@@ -1,40 +1,32 @@
 """The route from which ``rollbook doctor`` learns about security gaps, etcd's quorum, damage, and backups."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import msgspec
+from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook.patterns import WILDCARD
 from rollbook_common.api.encryption import NO_KEY
-from rollbook_common.api.installation import InstallationReport, SecurityCheck
+from rollbook_common.api.installation import BackupStatus, InstallationReport, SecurityCheck, SidecarCounts
 from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPACE
 from rollbook_common.program.pacing import select_paced
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Role
+from rollbook_registry.auth.logins import LoginService
+from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.records import CONFIG_TEXTS, find_unreadable_configs
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from aiohttp import web
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.api.installation import BackupStatus, SidecarCounts
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
-    from rollbook_registry.replication.replicator import Replication
-    from rollbook_registry.storage.encrypted_store import EncryptedStore
-    from rollbook_registry.storage.record_service import RecordService
-    from rollbook_registry.storage.unfinished_imports import UnfinishedImports
+from rollbook_registry.storage.encrypted_store import EncryptedStore
+from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.unfinished_imports import UnfinishedImports
+lazy from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
+lazy from rollbook_registry.replication.replicator import Replication
 
 MAX_DAMAGED_NAMES: Final = 10
 

@@ -1,22 +1,16 @@
 """Routes for Prometheus metrics and for the liveness and readiness probes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from aiohttp import web
 
-from rollbook_registry.api.declarations.route_types import TEXT, ResponseSpec, Route
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import TEXT, ParameterValues, ResponseSpec, Route
 from rollbook_registry.api.serving.prometheus_formats import make_metrics_response
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.replication.replicator import Replication
-    from rollbook_registry.runtime.availability import Availability
-    from rollbook_registry.runtime.metrics import MetricsRegistry
+from rollbook_registry.runtime.availability import Availability
+from rollbook_registry.runtime.metrics import MetricsRegistry
+lazy from rollbook_registry.replication.replicator import Replication
 
 _METRICS: Final = ResponseSpec(
     status=200, description="Metrics in the Prometheus text format.", type=str, content_type=TEXT

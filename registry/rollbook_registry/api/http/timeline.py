@@ -1,13 +1,13 @@
 """The routes of the timeline, the failing services, and the changes that may have caused a failure."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time
 from datetime import UTC, datetime, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+from aiohttp import web
 
 from rollbook.errors import bad_value
 from rollbook.phrases import Phrase
@@ -15,17 +15,16 @@ from rollbook_common.api.failures import FailureReport
 from rollbook_common.api.timeline import KINDS, Suspects, Timeline
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_registry.api.declarations import parameters
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import (
+    ParameterValues,
+    ResponseSpec,
+    Route,
+    RouteParameter,
+)
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter
-from rollbook_registry.incidents.timeline import TimelineFilter
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.incidents.timeline import TimelineReader
+from rollbook_registry.incidents.timeline import TimelineFilter, TimelineReader
 
 _TIME_FORMS: Final = "an age such as `30m`, a time such as `2027-01-31T14:00+08:00`, or a Unix timestamp"
 

@@ -1,22 +1,17 @@
 """Names the actions and the objects of Nacos HTTP and gRPC requests for the audit trail."""
 
-from __future__ import annotations
-
 import contextlib
 import re
+from collections.abc import Callable, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_CLUSTER, format_url_host
 from rollbook_registry.api.nacos.service_names import parse_service_key
 from rollbook_registry.api.serving.auditing import ROUTINE_ACTIONS, format_target
 from rollbook_registry.auth.audit import MAX_TEXT_LENGTH, AuditedRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.core.identity import ClientIdentity
 
 _OK: Final = HTTPStatus.OK.value
 

@@ -1,7 +1,5 @@
 """Describes what each kind of Nacos client needs so that it never keeps a wrong instance list."""
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from typing import Final, NamedTuple

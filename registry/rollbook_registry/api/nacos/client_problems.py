@@ -5,11 +5,11 @@ registry therefore cannot detect that it has registered an address outside its p
 recognized only if it uses gRPC and registers itself.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from rollbook.model import Entry, EntryRef
 from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT, LeaseId, ServiceKey, unmap_ipv4
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.api.nacos_clients import ForeignAddress, NacosClientReport, UnlistedSource
@@ -17,16 +17,11 @@ from rollbook_common.kubernetes.pod_report_format import SHORT_CACHE_KEY
 from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_registry.api.nacos.client_kinds import find_client_kind
+from rollbook_registry.api.nacos.context import ConnectedClient
+from rollbook_registry.api.nacos.relayed_pods import RelayedPods
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.overrides import instance_ref
 from rollbook_registry.naming.model.registrants import get_registrant_address
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook_registry.api.nacos.context import ConnectedClient
-    from rollbook_registry.api.nacos.relayed_pods import RelayedPods
-    from rollbook_registry.naming.catalog import Catalog
 
 MAX_REPORTED_CLIENTS: Final = 1000
 

@@ -3,9 +3,8 @@
 An empty parameter is normally treated as absent, because some SDKs send every parameter even if it is unset.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping
+from typing import Final
 
 from rollbook.errors import Problem, bad_size, bad_value
 from rollbook.model.configs import (
@@ -14,21 +13,16 @@ from rollbook.model.configs import (
     DEFAULT_CONFIG_TYPE,
     MAX_GRAY_IPS,
     TAG_PREFIX,
+    ConfigKey,
     check_config_tag,
     make_config_key,
 )
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_client_ip, unmap_ipv4
-from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity
+from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.records import FORMAL, GrayRule
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 
 CAS_CONFLICT: Final = "Cas publish fail, server md5 may have changed."
 """Copied verbatim from Nacos, because clients match on this message."""

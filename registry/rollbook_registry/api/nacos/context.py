@@ -4,25 +4,19 @@ Each protocol keeps track of its own clients and registers an iterator over them
 This lets the HTTP admin endpoints list all clients without depending on the other protocols.
 """
 
-from __future__ import annotations
-
 import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Self
 
-from rollbook.model.identifiers import format_url_host
+from rollbook.model.identifiers import LeaseId, ServiceKey, format_url_host
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
+from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.api.nacos.relayed_pods import RelayedPods
 from rollbook_registry.api.nacos.service_info import ServiceInfoCache
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator
-
-    from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.discovery.record_writer import RecordWriter
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.discovery.record_writer import RecordWriter
 
 
 class NacosSubscription(NamedTuple):

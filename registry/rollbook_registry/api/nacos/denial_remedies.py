@@ -1,22 +1,17 @@
 """Suggests how an administrator can allow a relayed request that the registry has denied."""
 
-from __future__ import annotations
-
 import shlex
 import zlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
+from rollbook.errors import Problem
 from rollbook_common.api.nacos_clients import OWN_ADDRESS_ADVICE
 from rollbook_registry.api.rejected_clients import SETTINGS
 from rollbook_registry.auth.core.config_access import is_dubbo_revision
 from rollbook_registry.auth.core.grant_evaluation import MissingGrant
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.auth.core.role_records import READ
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.errors import Problem
-    from rollbook_registry.auth.core.identity import ClientIdentity
 
 _ADD_RULE: Final = "To grant access, append"
 _DUBBO_GROUPS: Final = ("dubbo", "mapping")

@@ -5,20 +5,15 @@ itself allows a service to mix both kinds, so the rule applies only to requests 
 A bridge imports instances of both kinds as ephemeral copies, so those do not determine the kind.
 """
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, TypeVarTuple
+from typing import TypeVarTuple
 
 from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.api.nacos.service_names import grouped_service_name
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.discovery.registry import Registry
 
 Ts = TypeVarTuple("Ts")
 

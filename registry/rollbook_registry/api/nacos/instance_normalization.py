@@ -3,9 +3,7 @@
 Nacos accepts a wider range of input than the registry does.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import xxhash
@@ -18,17 +16,14 @@ from rollbook.model import (
     UNHEALTHY_AFTER_KEY,
     Entry,
     EntryRef,
+    Instance,
     check_entry,
     identifiers,
 )
-from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT
+from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT, ServiceKey
 from rollbook.model.limits import MAX_WEIGHT
 from rollbook_common.nacos.split_weights import restore_weight
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
-
-if TYPE_CHECKING:
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
 
 _TIMING_KEYS: Final = frozenset(TIMING_KEYS)
 _TIMING_DIGITS: Final = len(str(MAX_TIMING_MS))

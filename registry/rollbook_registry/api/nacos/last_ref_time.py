@@ -9,16 +9,12 @@ a restart, an upper bound is written to disk before a timestamp is used (see
 :mod:`rollbook_registry.discovery.snapshots.last_ref_time_file`).
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.identifiers import ServiceKey
+from rollbook.model.identifiers import ServiceKey
 
 MAX_AGE_MILLIS: Final = 1000
 """The age above which a timestamp is renewed. Until then, new subscriptions can share encoded lists."""

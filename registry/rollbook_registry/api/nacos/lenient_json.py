@@ -7,26 +7,20 @@ The rules are those of ``StdDeserializer`` in jackson-databind 2.13, except that
 are treated as absent. Jackson converts them to 0 or false, which would stop all traffic to an instance.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json
 import math
 import re
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from collections.abc import Callable, Hashable
+from typing import Any, Final, NoReturn, cast
 
 import msgspec
 from msgspec import inspect
 
 from rollbook.errors import Problem, bad_value, prefix_problem_field
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES, check_json_size
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
-
-    from rollbook_common.program.pausable_computations import Steps
-
 
 MAX_COERCED_VALUES: Final = 10_000
 """Maximum number of values that :func:`decode_lenient_json` converts. Each takes a few microseconds."""

@@ -5,15 +5,11 @@ application's leases for as long as the operator reports that the application is
 down too, the leases expire after their normal timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook_common.program.pacing import paced
-
-if TYPE_CHECKING:
-    from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.discovery.registry import Registry
 
 RENEWAL_INTERVAL: Final = 1.0
 

@@ -4,11 +4,10 @@ This is the only place where a connection receives a pod's identity, which comes
 Nothing inside the relayed bytes can change it. ``rollbook_common.net.nacos_relay`` describes the protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 from urllib.parse import parse_qsl
 
 import structlog
@@ -19,25 +18,19 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_client_ip, check
 from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.kubernetes.interrupted_starts import PERIODS_FIELD
 from rollbook_common.net import nacos_relay as relay
+from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod
 from rollbook_registry.api.serving.middleware import authenticate_request
+from rollbook_registry.auth.authenticator import Authenticator
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
+from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.configs.core.gray_release_matching import read_start_time
 from rollbook_registry.naming.model.events import PodsEnded
+from rollbook_registry.transport.connection_monitor import MonitoredConnection
 from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.relay import RelayTransport
-from rollbook_registry.transport.websocket import upgrade_to_websocket
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.auth.authenticator import Authenticator
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.revocation import Revocations
-    from rollbook_registry.transport.connection_monitor import MonitoredConnection
-    from rollbook_registry.transport.websocket import ServerWebSocket
+from rollbook_registry.transport.websocket import ServerWebSocket, upgrade_to_websocket
 
 log = structlog.get_logger("rollbook.nacos")
 

@@ -1,9 +1,8 @@
 """Tracks the pods that connect through a sidecar's relay, and limits the addresses they can register."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, is_loopback_host
@@ -13,17 +12,11 @@ from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
 from rollbook_common.nacos.messages import JAVA_USER_AGENT
 from rollbook_registry.api.nacos.denial_remedies import explain_remedy, join_remedies
 from rollbook_registry.auth.audit import clean_text
-from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.configs.core.gray_release_matching import make_client_id
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
-    from rollbook_registry.naming.model.events import PodsEnded
-    from rollbook_registry.naming.model.pod_report_rules import NacosPodIndex
-    from rollbook_registry.transport.connection_monitor import MonitoredConnection
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient, make_client_id
+from rollbook_registry.naming.model.events import PodsEnded
+from rollbook_registry.naming.model.pod_report_rules import NacosPodIndex
+from rollbook_registry.transport.connection_monitor import MonitoredConnection
 
 MAX_DENIALS: Final = 1000
 MAX_REMEDIES: Final = 3

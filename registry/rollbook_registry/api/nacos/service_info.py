@@ -9,23 +9,23 @@ list is never emptied in this way, because some clients ignore an empty list. If
 those clients receive a placeholder instead.
 """
 
-from __future__ import annotations
-
 import sys
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import xxhash
 
-from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
-from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT
+from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, Instance
+from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT, InstanceKey, ServiceKey
 from rollbook.model.protect_threshold import reaches_threshold
 from rollbook_common.api.caller_shares import ShareReason
 from rollbook_common.kubernetes.pods import FROM_ZONE_KEY
 from rollbook_common.nacos.split_weights import DUBBO_REVISION_KEY, SplitWeights, pad_dubbo_timestamp
 from rollbook_common.nacos_client.copy_marks import is_native
-from rollbook_common.program.pausable_computations import finish_steps, split_into_steps
+from rollbook_common.program.pausable_computations import Steps, finish_steps, split_into_steps
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.client_kinds import Placeholder
 from rollbook_registry.api.nacos.instance_normalization import (
@@ -33,24 +33,16 @@ from rollbook_registry.api.nacos.instance_normalization import (
     client_spelled_ip,
     simple_instance_id,
 )
+from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.api.nacos.shares.planner import SharePlanner
 from rollbook_registry.api.nacos.shares.plans import DEFAULT_AUDIENCE, Audience
 from rollbook_registry.api.nacos.shares.repeated_entries import repeat_by_factors, repeat_entries
 from rollbook_registry.api.serving.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.naming.model.overrides import instance_ref
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
-    from rollbook_registry.naming.model.services import Service
-    from rollbook_registry.naming.model.shared_networks import Machine
-    from rollbook_registry.naming.state.durable_records import SubscriberSettings
+from rollbook_registry.naming.model.services import Service
+from rollbook_registry.naming.model.shared_networks import Machine
+from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
 CACHE_MILLIS: Final = 10_000
 """How often Nacos 1.x clients poll for an instance list, in milliseconds."""

@@ -4,19 +4,14 @@ Nacos accepts a wider range of input than the registry does. These functions nor
 reproduce the Nacos error messages that clients depend on.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.caches import bounded_cache
 from rollbook.errors import Problem, bad_value
 from rollbook.model import identifiers
-from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
 from rollbook.model.name_caches import cache_names
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
 
 GROUP_SEPARATOR: Final = "@@"
 

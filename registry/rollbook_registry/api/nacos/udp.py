@@ -7,17 +7,16 @@ format, while :mod:`rollbook_registry.discovery.subscriptions.udp_push` handles 
 Datagrams are sent only to the source address of the client's HTTP request.
 """
 
-from __future__ import annotations
-
 import gzip
 import re
+from collections.abc import Iterator
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import format_url_host
+from rollbook.model.identifiers import ServiceKey, format_url_host
 from rollbook_common.api.split_callers import (
     FULL_SUPPORT,
     IGNORES_WEIGHTS,
@@ -27,27 +26,20 @@ from rollbook_common.api.split_callers import (
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.client_kinds import find_client_kind
-from rollbook_registry.api.nacos.context import NacosSubscription
+from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery, digest_encoded_list
 from rollbook_registry.api.serving.list_cache import LARGE_LIST_INSTANCES
-from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity
+from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.discovery.subscriptions.subscriber_reports import (
     ClientSubscription,
     SubscriberProgress,
 )
+from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscription, UdpSubscriptions
+from rollbook_registry.naming.model.service_filter import ServiceFilter
+from rollbook_registry.naming.model.shared_networks import Machine
 from rollbook_registry.naming.reports.client_health import ClientOrigin
 from rollbook_registry.naming.reports.client_services import ClientServices
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.revocation import Revocations
-    from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscription, UdpSubscriptions
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.naming.model.shared_networks import Machine
 
 MIN_GZIP_BYTES: Final = 1024
 

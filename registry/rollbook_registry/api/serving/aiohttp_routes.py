@@ -1,9 +1,8 @@
 """Serves the routes of the native API with aiohttp."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 from urllib.parse import parse_qsl
 
 from aiohttp import web
@@ -11,14 +10,10 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import Route
 from rollbook_registry.api.serving.middleware import CONTEXT_KEY, authenticate_request, read_limited_body
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.transport.long_urls import QUERY_PLACEHOLDER
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook_registry.api.declarations.route_types import Route
-    from rollbook_registry.auth.core.identity import ClientIdentity
 
 _PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
 

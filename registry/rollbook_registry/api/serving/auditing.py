@@ -1,19 +1,14 @@
 """The parts of an audit event that the native API, the Nacos API, and the console fill in the same way."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Mapping
+from typing import Final
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey, parse_instance_key
 from rollbook.model.identifiers import format_instance_key as format_key
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping
-
-    from rollbook_registry.api.declarations.route_types import HttpReply
-    from rollbook_registry.auth.audit import AuditedRequest
+from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_registry.auth.audit import AuditedRequest
 
 ROUTINE_ACTIONS: Final = frozenset({"instance.register", "instance.remove"})
 """Actions that are not normally audited.

@@ -8,31 +8,23 @@ processes them from the start and builds any error response. The exception is a 
 awaitable: it may already have had side effects, so its errors are encoded here.
 """
 
-from __future__ import annotations
-
 import re
 import time
+from collections.abc import Awaitable, Callable, Iterable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import structlog
 
 from rollbook.caches import bounded_cache
 from rollbook.errors import Problem
 from rollbook_common.net.aiohttp_internals import SERVER_HEADER
-from rollbook_common.net.http_fast_path import ResponseEncoder
-from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_common.net.http_fast_path import FastPathRequest, ResponseEncoder
+from rollbook_registry.api.declarations.route_types import FastPathReply, HttpReply, ImmediateHandler, Route
 from rollbook_registry.api.serving.middleware import make_problem_reply
-from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, UNRESTRICTED_CLIENT
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.declarations.route_types import FastPathReply, ImmediateHandler, Route
-    from rollbook_registry.auth.authenticator import Authenticator
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.runtime.availability import Availability
+from rollbook_registry.auth.authenticator import Authenticator
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, UNRESTRICTED_CLIENT, ClientIdentity
+from rollbook_registry.runtime.availability import Availability
 
 log = structlog.get_logger("rollbook.api")
 

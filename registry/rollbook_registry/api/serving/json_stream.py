@@ -1,19 +1,14 @@
 """Encodes large JSON responses in parts, so that they neither block the event loop nor fill the memory."""
 
-from __future__ import annotations
-
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from aiohttp import web
 
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.declarations.route_types import JSON
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable
 
 MAX_BUFFERED_BYTES: Final = 1024 * 1024
 """Responses up to this size are sent in one piece, with a ``Content-Length`` header."""

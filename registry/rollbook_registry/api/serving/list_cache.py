@@ -5,30 +5,23 @@ the initial sync completes. A list that is too large to encode in one event loop
 parts instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
+from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import accumulate, chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from rollbook.filters import NO_FILTER, InstanceFilter, estimate_filter_size
-from rollbook.model import ServiceList, is_protected
+from rollbook.model import Instance, ServiceList, is_protected
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.program.pacing import paced, run_paced
-from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, split_into_steps
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, Steps, split_into_steps
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.naming.model.events import ServiceRemoved
 from rollbook_registry.naming.model.metadata_size import metadata_size
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator, Sequence
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.naming.model.services import Service
+from rollbook_registry.naming.model.services import Service
 
 MAX_CACHED_QUERIES: Final = 64
 """The maximum number of cached queries per service. Additional queries are encoded on every request."""

@@ -1,18 +1,13 @@
 """Tracks long polls across all APIs, to enforce one limit and to end them on revocation or shutdown."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+
+from aiohttp import web
 
 from rollbook.errors import Problem, over_limit
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY
+from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.transport.http_connection import get_connection
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.auth.revocation import Revocations
 
 
 class LongPolls:

@@ -5,12 +5,10 @@ checks and converts exceptions to responses. Handlers therefore report errors by
 module also provides helpers for authenticating a request and reading its body.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import msgspec
 import structlog
@@ -24,6 +22,7 @@ from rollbook_common.net.browser_origin import check_browser_origin, is_allowed_
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations.api_request import make_large_body_error
 from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_registry.auth.authenticator import Authenticator
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
@@ -33,11 +32,6 @@ from rollbook_registry.auth.core.identity import (
 )
 from rollbook_registry.runtime.availability import Availability
 from rollbook_registry.transport.http_connection import RegistryHttpConnection, get_connection
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from rollbook_registry.auth.authenticator import Authenticator
 
 log = structlog.get_logger("rollbook.api")
 

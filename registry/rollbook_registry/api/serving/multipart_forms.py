@@ -1,22 +1,16 @@
 """Reads ``multipart/form-data`` bodies, including file uploads, with limits on size and time."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Container
+from typing import Final
 
-from aiohttp import BodyPartReader
+from aiohttp import BodyPartReader, web
 
 from rollbook.errors import Problem
 from rollbook_common.net.aiohttp_internals import MalformedHttpError, open_multipart_body
 from rollbook_common.program.pacing import Pacer
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container
-
-    from aiohttp import web
 
 MULTIPART: Final = "multipart/form-data"
 

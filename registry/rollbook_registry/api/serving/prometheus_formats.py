@@ -1,19 +1,14 @@
 """The formats in which the native API and the Nacos API serve metrics and targets to Prometheus."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 import msgspec
 from aiohttp import web
 
 from rollbook_common.program.metrics_format import encode_metrics
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_registry.runtime.metrics import MetricsRegistry
+from rollbook_registry.runtime.metrics import MetricsRegistry
 
 LABEL_PREFIX: Final = "__meta_rollbook_"
 METADATA_LABEL_PREFIX: Final = f"{LABEL_PREFIX}metadata_"

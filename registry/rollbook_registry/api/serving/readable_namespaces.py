@@ -1,19 +1,13 @@
 """Determines which Rollbook namespaces a client can see, in every API and in the console."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook_registry.api.serving.service_access import prepare_filter
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.auth.core.role_records import READ
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.service_filter import any_service
 from rollbook_registry.naming.reports.namespaces import find_namespaces
-
-if TYPE_CHECKING:
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.naming.catalog import Catalog
 
 
 async def find_readable_namespaces(

@@ -4,36 +4,29 @@ A route that names a service in its path is authorized before its handler runs. 
 passes them through the filter from `find_service_filter`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
+from aiohttp import web
+
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.net.http_fast_path import FastPathRequest
 from rollbook_common.program.pacing import paced
+from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.parameters import build_service_key
+from rollbook_registry.api.declarations.route_types import (
+    FastPathReply,
+    ImmediateHandler,
+    ParameterValues,
+    Route,
+)
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
+from rollbook_registry.naming.model.services import Service
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from aiohttp import web
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import (
-        FastPathReply,
-        ImmediateHandler,
-        ParameterValues,
-        Route,
-    )
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.naming.model.services import Service
 
 
 def protect_routes(routes: list[Route], access: ServiceAccess) -> list[Route]:

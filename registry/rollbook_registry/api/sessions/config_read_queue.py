@@ -4,20 +4,15 @@ Configuration reads are linearizable, which requires a round trip to the store. 
 share that round trip, for example when all clients reconnect after a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.program.pacing import paced
+from rollbook_registry.api.sessions.core.config_subscriptions import ConfigRequest
+from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.runtime.essential_tasks import stop_task
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.sessions.core.config_subscriptions import ConfigRequest
-    from rollbook_registry.configs.config_center import ConfigCenter
 
 log = structlog.get_logger("rollbook.session")
 

@@ -7,25 +7,28 @@ A session closes when its credentials expire or are revoked. A client that has n
 and keeps its lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import math
 import time
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
-from aiohttp import WSCloseCode
+from aiohttp import WSCloseCode, web
 
 from rollbook import protocol, timeouts
 from rollbook.errors import Problem, bad_value, over_limit
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.limits import MAX_FRAME_BYTES
+from rollbook_common.api.installation import SidecarCounts
 from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT, UNKNOWN_SUPPORT, ZERO_ONLY
 from rollbook_common.program.pacing import run_slice
-from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, Steps
+from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
 from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
 from rollbook_registry.api.sessions.core.client_description import (
     UNDESCRIBED,
@@ -37,37 +40,23 @@ from rollbook_registry.api.sessions.core.config_subscriptions import ConfigServi
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.auth.revocation import AccessEnd
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.auth.revocation import AccessEnd, CredentialWatch, Revocations
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.listener import ClientProcess, ConfigListener
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
+from rollbook_registry.incidents.core.pod_health import PodHealthTable
 from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 from rollbook_registry.naming.model.events import PodsEnded
 from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.websocket import (
     BINARY_OPCODE,
     TEXT_OPCODE,
+    ServerWebSocket,
     encode_websocket_frame,
     upgrade_to_websocket,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable, Iterator
-
-    from aiohttp import web
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.api.installation import SidecarCounts
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.auth.revocation import CredentialWatch, Revocations
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.listener import ClientProcess, ConfigListener
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
-    from rollbook_registry.incidents.core.pod_health import PodHealthTable
-    from rollbook_registry.transport.websocket import ServerWebSocket
 
 log = structlog.get_logger("rollbook.session")
 

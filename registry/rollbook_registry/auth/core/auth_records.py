@@ -1,19 +1,14 @@
 """The in-memory copy of the users, signing keys, logouts, and roles."""
 
-from __future__ import annotations
+from collections.abc import Sequence
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
+import msgspec
 
 from rollbook_registry.auth.core.logout_records import LOGOUTS
 from rollbook_registry.auth.core.role_records import ROLES
 from rollbook_registry.auth.core.user_records import SIGNING_KEYS, USERS
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    import msgspec
-
-    from rollbook_registry.storage.core.record_kind import RecordChange, RecordKind
+from rollbook_registry.storage.core.record_kind import RecordChange, RecordKind
 
 
 class AuthRecords:

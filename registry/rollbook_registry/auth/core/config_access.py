@@ -4,10 +4,9 @@ Configurations often contain credentials, so access is denied unless a role or a
 Administrators and the operator have full access, and pods can read certain namespaces by default.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final, NoReturn
+from collections.abc import Callable, Iterable
+from typing import Final, NoReturn
 
 import msgspec
 
@@ -16,6 +15,7 @@ from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook.phrases import Phrase, gettext_noop
+from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.grant_evaluation import (
     EVERYTHING,
     POD_DEFAULTS_ROLE,
@@ -25,12 +25,7 @@ from rollbook_registry.auth.core.grant_evaluation import (
 )
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role, format_author
 from rollbook_registry.auth.core.role_records import PROPOSE, READ, WRITE, Grant
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rollbook_registry.auth.core import role_records
-    from rollbook_registry.auth.core.settings import AuthSettings
+from rollbook_registry.auth.core.settings import AuthSettings
 
 __all__ = ["PROPOSE", "READ", "WRITE", "ConfigAccess"]
 

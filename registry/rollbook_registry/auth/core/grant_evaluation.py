@@ -4,10 +4,9 @@ Permissions are checked for every notification and every search result. The gran
 therefore compiled once, and cached until a role or user changes.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple, NoReturn
 
 import msgspec
 
@@ -18,14 +17,9 @@ from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPA
 from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import READ, WRITE, Grant, RoleChange
+from rollbook_registry.auth.core.settings import AuthSettings
 from rollbook_registry.auth.core.user_records import UserChange
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from rollbook_registry.auth.core.settings import AuthSettings
-    from rollbook_registry.storage.core.record_kind import RecordChange
-
+from rollbook_registry.storage.core.record_kind import RecordChange
 
 POD_DEFAULTS_ROLE: Final = "pods"
 """The name of the role that replaces the default read access of pods.

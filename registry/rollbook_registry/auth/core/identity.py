@@ -1,22 +1,17 @@
 """Client identities, as established by a service account token or a login."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from contextvars import ContextVar
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from rollbook.model.identifiers import unmap_ipv4
+from rollbook_registry.auth.core.user_records import SigningKey
 from rollbook_registry.naming.reports.record_creators import (
     ADMINISTRATOR_CREATOR,
     ANONYMOUS_CREATOR,
     OPERATOR_CREATOR,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_registry.auth.core.user_records import SigningKey
 
 CLOCK_LEEWAY: Final = 10.0
 """Tolerated clock skew between the registry and the Kubernetes API server, in seconds."""

@@ -5,8 +5,6 @@ response to a Nacos client's login also contains a ``tokenTtl``, which tells the
 That can be long before the token expires.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 MAX_SESSION_AGE: Final = 12 * 3600

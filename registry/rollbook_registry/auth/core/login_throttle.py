@@ -7,19 +7,15 @@ Attempts in flight count as failures, so a burst of guesses cannot slip through 
 Concurrent attempts with the same credentials count only once, so many clients can log in at the same time.
 """
 
-from __future__ import annotations
-
 import hmac
 import ipaddress
 from collections import Counter, OrderedDict, deque
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase, gettext_noop
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 FAILURE_WINDOW: Final = 60.0
 

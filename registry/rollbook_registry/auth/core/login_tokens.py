@@ -11,22 +11,16 @@ PyJWT is not used here, because it loads ``cryptography``, which occupies 10 MiB
 these tokens, so the algorithm is fixed, and nothing is parsed until the signature has been verified.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from rollbook.phrases import Phrase
-from rollbook_registry.auth.core.identity import Login, Role, make_user_identity
+from rollbook_registry.auth.core.identity import ClientIdentity, Login, Role, make_user_identity
 from rollbook_registry.auth.core.nacos_token_extraction import make_invalid_token_error
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.user_records import SigningKey, User
+from rollbook_registry.auth.core.user_records import SigningKey, User
 
 MAX_TOKEN_LENGTH: Final = 4096
 

@@ -12,8 +12,6 @@ of these sessions gets a higher ID than any in the record, so their order does n
 clocks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Final, NamedTuple

@@ -1,14 +1,10 @@
 """Extracts the login token from a Nacos client's request, and builds authentication errors."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 TOKEN_FIELD: Final = "accessToken"  # noqa: S105  # a field name, not a secret
 """The name of the token in query strings, forms, HTTP headers, and gRPC headers."""

@@ -1,7 +1,5 @@
 """Password requirements, Unicode normalization, and scrypt hashing."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import unicodedata

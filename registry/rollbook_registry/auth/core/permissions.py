@@ -7,33 +7,25 @@ raises a 401 or 403 `Problem` that explains the denial. Configurations have sepa
 `config_access`.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from rollbook.errors import Problem, bad_value
+from rollbook.model import Entry, EntryRef
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import Override
 from rollbook.phrases import Phrase, gettext_noop
-from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_report_format import get_reported_pod, is_pod_report
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.naming.reports.record_creators import (
     ANONYMOUS_CREATOR,
     POD_CREATOR,
+    CreatedRecord,
     describe_override_creator,
     has_administrator_values,
     is_administrator_record,
     override_creator_role,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import Override
-    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.reports.record_creators import CreatedRecord
 
 _UNRESTRICTED_ROLES = {Role.UNRESTRICTED, Role.OPERATOR}
 

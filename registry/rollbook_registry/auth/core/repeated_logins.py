@@ -5,8 +5,6 @@ their only way to recover from a restart. Such a client is audited as often as i
 expired.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final

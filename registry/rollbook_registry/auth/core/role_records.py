@@ -8,8 +8,6 @@ In the stored form, every item of ``grants`` covers configurations, so grants th
 their own field. ``propose`` access is stored as ``read`` with a flag.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, Literal, NamedTuple
 

@@ -5,16 +5,15 @@ change at any time, subscriptions stop and resume as access changes, and long po
 before they respond.
 """
 
-from __future__ import annotations
-
 import functools
-from typing import TYPE_CHECKING, NoReturn
+from collections.abc import Callable, Iterable, Sequence
+from typing import NoReturn
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
 from rollbook.patterns import WILDCARD
 from rollbook.phrases import Phrase, gettext_noop
-from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core import permissions, role_records
 from rollbook_registry.auth.core.grant_evaluation import (
     EVERYTHING,
     POD_DEFAULTS_ROLE,
@@ -24,15 +23,9 @@ from rollbook_registry.auth.core.grant_evaluation import (
 )
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import READ, WRITE, WRITE_ONLY, Grant
-from rollbook_registry.naming.model.service_filter import any_service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from rollbook_registry.auth.core import role_records
-    from rollbook_registry.auth.core.settings import AuthSettings
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.auth.core.settings import AuthSettings
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
+from rollbook_registry.storage.core.record_kind import RecordChange
 
 
 class ServiceAccess(RoleBasedAccess[ServiceKey]):

@@ -1,7 +1,5 @@
 """Settings for authentication and authorization."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import os

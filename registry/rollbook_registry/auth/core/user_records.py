@@ -3,8 +3,6 @@
 Both kinds contain secrets, so their ``repr`` and their validation errors omit hashes and keys.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

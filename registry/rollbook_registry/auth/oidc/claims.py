@@ -1,9 +1,7 @@
 """Validates ID tokens, and derives a person's name and roles from their claims."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 import jwt
@@ -11,9 +9,7 @@ import jwt
 from rollbook.errors import Problem
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.auth.core.identity import MAX_EXTERNAL_NAME_LENGTH as MAX_NAME_LENGTH
-
-if TYPE_CHECKING:
-    from rollbook_registry.auth.oidc.settings import OidcSettings
+from rollbook_registry.auth.oidc.settings import OidcSettings
 
 Claims = dict[str, Any]
 

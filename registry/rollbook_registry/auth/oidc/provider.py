@@ -4,13 +4,12 @@ Nothing is kept between requests. Logins are rare, so each one fetches the provi
 As a result, key rotation takes effect immediately, and a provider outage affects only new logins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
 import hashlib
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import AsyncIterator
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 import aiohttp
@@ -21,6 +20,7 @@ from rollbook.errors import Problem
 from rollbook.net.tls_context import get_system_context
 from rollbook_registry.auth.oidc.claims import (
     Claims,
+    Person,
     describe_groups,
     find_groups,
     map_to_person,
@@ -29,13 +29,7 @@ from rollbook_registry.auth.oidc.claims import (
     verify_id_token,
     wants_userinfo,
 )
-from rollbook_registry.auth.oidc.settings import SECURE_URL, is_secure_url
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from rollbook_registry.auth.oidc.claims import Person
-    from rollbook_registry.auth.oidc.settings import OidcSettings
+from rollbook_registry.auth.oidc.settings import SECURE_URL, OidcSettings, is_secure_url
 
 log = structlog.get_logger("rollbook.logins")
 

@@ -1,12 +1,12 @@
 """Settings for single sign-on."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import re
-from pathlib import Path  # noqa: TC003  # the annotations of settings are evaluated at runtime
-from typing import TYPE_CHECKING, Final
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from rollbook.errors import bad_value, missing_value
@@ -17,10 +17,6 @@ from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.toml_values import TomlForm, format_list
 from rollbook_registry.auth.core.role_records import check_role_name
 from rollbook_registry.auth.core.settings import AuthSettings
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable
 
 CALLBACK_PATH: Final = "/console/login/callback"
 

@@ -13,18 +13,18 @@ A proposal is found only by its exact key or in `ConfigCatalog.proposals`. It ne
 exist, is not reported as a change, and appears in no list of versions.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook.model.configs import compute_md5
+from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook_common.program.pausable_computations import Steps, finish_steps
 from rollbook_registry.auth.core.config_access import has_dubbo_name
 from rollbook_registry.configs.core.gray_release_matching import (
     ANY_CLIENT,
+    ConfigClient,
     select_gray_release,
     sort_by_precedence,
 )
@@ -37,18 +37,12 @@ from rollbook_registry.configs.core.records import (
     ConfigRecord,
     ConfigTextChange,
     HistoryKey,
+    HistoryRecord,
     VersionKey,
     restore_content,
 )
 from rollbook_registry.configs.core.size_accounting import measure_entry, measure_record
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
-    from rollbook_registry.configs.core.records import HistoryRecord
-    from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.core.record_kind import RecordChange
 
 
 class StoredConfig(NamedTuple):

@@ -8,20 +8,14 @@ A status lasts as long as the session that reported it. Nothing is stored or rep
 repeats its status on each new connection, before it subscribes, and queries collect it from all replicas.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, NamedTuple
 
 from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
+from rollbook.model.configs import ConfigKey
 from rollbook_common.api import config_delivery
-from rollbook_registry.configs.core.listener import ListenerState
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.listener import ConfigListener, FileStatus
+from rollbook_registry.configs.core.listener import ConfigListener, FileStatus, ListenerState
 
 LATE_AFTER: Final = 30.0
 """Seconds after which a pending write or reload counts as a problem."""

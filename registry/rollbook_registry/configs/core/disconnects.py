@@ -5,21 +5,15 @@ along. For a client without instances, this is often the only sign that new cont
 application that crashes during startup has read the content but never watches it, so reads are recorded too.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
-from rollbook.model.configs import BETA, MAX_GRAY_IPS
+from rollbook.model.configs import BETA, MAX_GRAY_IPS, ConfigKey
+from rollbook_registry.configs.core.catalog import ConfigCatalog
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
+from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.records import VersionKey
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
-    from rollbook_registry.configs.core.listener import ConfigListener
 
 MAX_DISCONNECTS: Final = 2 * MAX_GRAY_IPS
 MAX_LEFT_CONFIGS: Final = 2000

@@ -4,18 +4,11 @@ Such a draft contains the whole content, so publishing it to all clients would u
 base. Updating a draft keeps its base, unless the author states that the draft includes a later version.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import ConfigKey
 from rollbook.phrases import Phrase
-from rollbook_registry.configs.core.records import FORMAL, VersionKey
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
-    from rollbook_registry.configs.core.records import ConfigRecord
+from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
+from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, VersionKey
 
 
 def get_current_version(catalog: ConfigCatalog, key: ConfigKey) -> int:

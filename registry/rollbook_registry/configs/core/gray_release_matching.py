@@ -5,18 +5,13 @@ several releases match, ``beta`` takes precedence, as in Nacos. A client that ma
 regular version.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from collections.abc import Iterable
+from typing import Final, NamedTuple, Protocol
 
 from rollbook.model.configs import BETA, CLIENT_ID, NEW_PODS, POD_ID_PREFIX, PROCESS_ID_PREFIX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_registry.configs.core.records import ConfigRecord, VersionKey
+from rollbook_registry.configs.core.records import ConfigRecord, VersionKey
 
 MAX_GRAY_VERSIONS: Final = 10
 """Maximum number of gray releases per configuration. Nacos has the same limit."""

@@ -5,17 +5,11 @@ History entries expire by age and by size, oldest first. A deleted configuration
 applies these rules when it publishes a configuration and in a periodic cleanup.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from rollbook_registry.configs.core.records import HistoryKey
+from rollbook_registry.configs.core.records import ConfigRecord, HistoryKey, HistoryRecord, VersionKey
 from rollbook_registry.configs.core.size_accounting import measure_entry
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from rollbook_registry.configs.core.records import ConfigRecord, HistoryRecord, VersionKey
 
 MIN_HISTORY_VERSIONS: Final = 30
 MIN_HISTORY_AGE: Final = 30 * 86_400.0

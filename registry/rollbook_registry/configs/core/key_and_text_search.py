@@ -1,22 +1,15 @@
 """Finds the lines of a configuration that contain a string or define a key."""
 
-from __future__ import annotations
-
 import itertools
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Container, Iterator
+from typing import Final
 
 from rollbook_common.api.config_search import MatchingLine
 from rollbook_common.configs.escapes import find_escaped
 from rollbook_common.configs.keys.model import relax_name
-from rollbook_common.configs.secret_masking import find_secrets, mask_spans
-from rollbook_registry.configs.core.key_index import PARSERS, unpack_index
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
-
-    from rollbook_common.configs.secret_masking import Span
-    from rollbook_registry.configs.core.key_index import KeyIndex
+from rollbook_common.configs.secret_masking import Span, find_secrets, mask_spans
+from rollbook_registry.configs.core.key_index import PARSERS, KeyIndex, unpack_index
 
 _CONTEXT_BYTES: Final = 80
 _PASTED_KEY: Final = re.compile(

@@ -1,23 +1,19 @@
 """Remembers where the keys and secrets of each configuration are, so that searches parse it only once."""
 
-from __future__ import annotations
-
 import zlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 import msgspec
+lazy import yaml
 
+from rollbook.model.configs import ConfigKey
 from rollbook.parsers.findings import ContentError, normalize_content
-from rollbook_common.configs.keys.model import MAX_VALUES, KeyedContent, extend_name, relax_name
+from rollbook_common.configs.keys.model import MAX_VALUES, Key, KeyedContent, extend_name, relax_name
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES, MAX_KEY_DEPTH
 from rollbook_common.configs.secret_masking import find_secrets
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.configs.keys.model import Key
-    from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.catalog import StoredConfig
+lazy from rollbook.parsers.yaml_events import SAFE_LOADER, prepare_source
 
 MAX_CACHE_BYTES: Final = 32 * 1024 * 1024
 """This limit is enough for 20,000 configurations of 2 KB each."""
@@ -71,10 +67,6 @@ def _scan_simple_yaml(text: str) -> list[tuple[str, int, int, int]]:
 
     Return nothing if the content needs the trees, for example because it has an anchor or an error.
     """
-    import yaml  # noqa: PLC0415  # slow to import
-
-    from rollbook.parsers.yaml_events import SAFE_LOADER, prepare_source  # noqa: PLC0415
-
     keys: list[tuple[str, int, int, int]] = []
     opened = [("", False)]  # the name of each open collection, and whether it is a mapping
     name = None  # the name of the key whose value comes next

@@ -1,20 +1,14 @@
 """The base class for clients that watch configurations, and the state that is kept for each subscription."""
 
-from __future__ import annotations
-
 import itertools
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 import msgspec
 
-from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
+from rollbook.model.configs import ConfigKey
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, ClientIdentity
+from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT, ConfigClient
 
 
 class ConfigListener:

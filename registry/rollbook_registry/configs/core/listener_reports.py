@@ -1,10 +1,8 @@
 """Reports which clients are watching a configuration, and whether they are up to date."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 import msgspec
 
@@ -13,15 +11,11 @@ from rollbook.model.configs import ConfigKey  # msgspec needs this at run time
 from rollbook.model.identifiers import ServiceKey
 from rollbook.protocol import PodHealth
 from rollbook_common.api.config_delivery import DELIVERED, OUTDATED, WRITE_FAILED, WRITE_PENDING
+from rollbook_registry.configs.core.catalog import ConfigCatalog
+from rollbook_registry.configs.core.disconnects import Disconnects
 from rollbook_registry.configs.core.gray_release_matching import is_new_pod, select_gray_release
+from rollbook_registry.configs.core.listener import ConfigListener, ListenerState
 from rollbook_registry.configs.core.records import FORMAL
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.disconnects import Disconnects
-    from rollbook_registry.configs.core.listener import ConfigListener, ListenerState
 
 
 class PodHealthReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -1,20 +1,15 @@
 """Protects a configuration that a ConfigMap or the bridge manages from changes by other sources."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.errors import Problem
 from rollbook.model.config_responses import ROLLOUT_FAILED
-from rollbook.model.configs import BRIDGE_SOURCE_PREFIX
+from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, ConfigKey
 from rollbook.phrases import Phrase
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.api.rollout_updates import RolloutUpdate
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.configs.core.write_request import Author
+from rollbook_common.api.rollout_updates import RolloutUpdate
+from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.records import ConfigRecord
+from rollbook_registry.configs.core.write_request import Author
 
 FORCED: Final = "an administrator"
 """A placeholder source that lets a forced deletion pass the check for managed configurations."""

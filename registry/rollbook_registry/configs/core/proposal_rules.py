@@ -1,19 +1,15 @@
 """The limits on proposals, and the ETag that ties a reviewer's decision to the diff that they saw."""
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook.phrases import Phrase
+from rollbook_registry.configs.core.catalog import ConfigCatalog
 from rollbook_registry.configs.core.records import PROPOSAL, VersionKey
 from rollbook_registry.configs.core.size_accounting import measure_record
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.core.record_kind import RecordChange
 
 MAX_PROPOSALS: Final = 1000
 MAX_PROPOSAL_PERCENT: Final = 10

@@ -13,13 +13,12 @@ A proposal is stored like a gray release named ``proposal``, but has no rule, hi
 is not a valid gray name, so no request can select it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re
 import zlib
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -31,9 +30,6 @@ from rollbook.model.configs import FORMAL as FORMAL  # noqa: PLC0414  # part of 
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.rollouts.settings import SOURCE_PREFIX
 from rollbook_registry.storage.core.record_kind import RecordKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 PROPOSAL: Final = "proposal"
 

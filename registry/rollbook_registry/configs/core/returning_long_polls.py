@@ -4,17 +4,13 @@ A long poll ends as soon as it reports a change. Without this module, a client t
 change would disappear from the list of listeners instead of showing up as out of date.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
-    from rollbook_registry.configs.core.listener import ConfigListener, ListenerState
+from rollbook.model.configs import ConfigKey
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
+from rollbook_registry.configs.core.listener import ConfigListener, ListenerState
 
 RETURN_TIME: Final = 30.0
 """Seconds after which a client that has not polled again is considered gone."""

@@ -4,18 +4,12 @@ A rollback adds a version, so it needs space like any other publish. It is recog
 Nacos clients, ConfigMaps, and rollouts roll back by publishing the earlier content again.
 """
 
-from __future__ import annotations
+from collections.abc import Iterable
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from rollbook_registry.configs.core.records import PROPOSAL, ConfigChange, VersionKey
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.configs.core.catalog import ConfigCatalog
+from rollbook_registry.configs.core.records import PROPOSAL, ConfigChange, ConfigRecord, VersionKey
+from rollbook_registry.storage.core.record_kind import RecordChange
 
 RESERVE_SHARE: Final = 0.1
 MIN_RESERVE_BYTES: Final = 8 * 1024 * 1024

@@ -1,14 +1,9 @@
 """Measures rollout time: how long it takes until all listeners have confirmed a change."""
 
-from __future__ import annotations
+from collections.abc import Callable
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.listener import ConfigListener
+from rollbook.model.configs import ConfigKey
+from rollbook_registry.configs.core.listener import ConfigListener
 
 
 class _Rollout:

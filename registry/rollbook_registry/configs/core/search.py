@@ -1,18 +1,12 @@
 """Filters for searching configurations by metadata and content."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_common.configs.escapes import find_escaped
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.catalog import StoredConfig
 
 
 @dataclass(frozen=True)

@@ -1,15 +1,11 @@
 """Caches the encoded forms of configurations, so that all readers of a version share one copy."""
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Hashable
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
-
-    from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.catalog import StoredConfig
 
 LARGE_CONTENT_BYTES: Final = 64 * 1024
 """Reads of content above this size are throttled, and they wait while `MAX_UNSENT_BYTES` is exceeded."""

@@ -4,15 +4,12 @@ The limit is meant to bound memory and storage, so every part of a record whose 
 counted. Content counts with its length in UTF-8, which is how the catalog holds it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.records import ConfigRecord, HistoryRecord
+from rollbook.model.configs import ConfigKey
+from rollbook_registry.configs.core.records import ConfigRecord, HistoryRecord
 
 RECORD_BYTES: Final = 1024
 """The minimum size of a record. It covers the fixed fields and `_INCLUDED_BYTES` of names and metadata."""

@@ -1,24 +1,17 @@
 """Tracks the clients that watch configurations, and notifies them of changes."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator
 
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP, ITEMS_PER_STEP
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.core.catalog import ConfigCatalog
 from rollbook_registry.configs.core.disconnects import Disconnects
-from rollbook_registry.configs.core.listener import ListenerState
+from rollbook_registry.configs.core.listener import ConfigListener, ListenerState
 from rollbook_registry.configs.core.returning_long_polls import AnsweredPolls
 from rollbook_registry.configs.core.rollout_time import Rollouts
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.listener import ConfigListener
 
 
 class ConfigSubscriptions:

@@ -5,17 +5,17 @@ effects. The writer can therefore discard a plan and request a new one when its 
 change.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
 from rollbook.errors import Problem, over_limit
 from rollbook.model.config_responses import ROLLOUT_RUNNING
-from rollbook.model.configs import BETA, DEFAULT_CONFIG_TYPE, guess_config_type
+from rollbook.model.configs import BETA, DEFAULT_CONFIG_TYPE, ConfigKey, guess_config_type
 from rollbook.phrases import Phrase
-from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_common.api.rollout_updates import RolloutUpdate
+from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.draft_bases import check_base_is_current, choose_base_version
 from rollbook_registry.configs.core.gray_release_matching import MAX_GRAY_VERSIONS
 from rollbook_registry.configs.core.managed_configs import check_managing_source, check_rollout_update
@@ -30,6 +30,7 @@ from rollbook_registry.configs.core.records import (
     ConfigChange,
     ConfigHistoryChange,
     ConfigRecord,
+    ConfigText,
     ConfigTextChange,
     GrayRule,
     HistoryKey,
@@ -37,18 +38,10 @@ from rollbook_registry.configs.core.records import (
     make_history_record,
     pack_content,
 )
+from rollbook_registry.configs.core.write_preconditions import Condition
 from rollbook_registry.configs.core.write_request import NO_DETAILS, Author, ConfigDetails, ConfigWrite
 from rollbook_registry.storage.core.interface import MAX_CHANGES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.api.rollout_updates import RolloutUpdate
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.records import ConfigText
-    from rollbook_registry.configs.core.write_preconditions import Condition
-    from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.core.record_kind import RecordChange
 
 
 class WritePlan[T](NamedTuple):

@@ -1,7 +1,5 @@
 """Preconditions that reject a write if the content has changed since the client read it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rollbook.errors import Problem

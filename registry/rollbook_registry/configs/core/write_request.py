@@ -1,21 +1,14 @@
 """The parts of a request to write a configuration: its author, content, and metadata."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
-from rollbook.model.configs import BRIDGE_SOURCE_PREFIX
+from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, ConfigKey
 from rollbook.model.identifiers import unmap_ipv4
-from rollbook_registry.auth.core.identity import Role, format_record_creator
-from rollbook_registry.configs.core.records import Annotation
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.configs.core.write_preconditions import Condition
+from rollbook_registry.auth.core.identity import ClientIdentity, Role, format_record_creator
+from rollbook_registry.configs.core.records import Annotation, ConfigRecord
+from rollbook_registry.configs.core.write_preconditions import Condition
 
 
 class Author(NamedTuple):

@@ -1,9 +1,7 @@
 """Limits on what a write can contain: its change note, details, and number of configurations."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -12,10 +10,8 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.config_details import check_config_details
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.phrases import Phrase
+from rollbook_registry.configs.core.write_request import ConfigDetails, ConfigWrite
 from rollbook_registry.storage.core.interface import MAX_CHANGES
-
-if TYPE_CHECKING:
-    from rollbook_registry.configs.core.write_request import ConfigDetails, ConfigWrite
 
 MAX_WRITES: Final = MAX_CHANGES // 3
 """Maximum number of configurations in one atomic write. Each one needs up to three records."""

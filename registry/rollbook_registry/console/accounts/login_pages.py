@@ -1,9 +1,7 @@
 """Pages for logging in and out, creating the first administrator, and viewing your own permissions."""
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
 from aiohttp import web
@@ -11,25 +9,20 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook_registry.auth.audit import note_effect
 from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.console.framework.api_calls import ApiCall
+from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
 from rollbook_registry.console.framework.forms import read_form
-from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.rendering import REGISTRY_URL
+from rollbook_registry.console.framework.page_types import Page, PageRequest
+from rollbook_registry.console.framework.rendering import REGISTRY_URL, Renderer
 from rollbook_registry.console.framework.sessions_and_csrf import (
     COOKIE_PATH,
     ENDED_SESSION_KEY,
     FORM_TOKEN_FIELD,
     SESSION_COOKIE,
+    BrowserSessions,
     LoginKinds,
     can_issue_token,
     get_local_path,
 )
-
-if TYPE_CHECKING:
-    from rollbook_registry.console.framework.api_calls import ApiCaller
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
 
 LOGIN_PATH: Final = "/console/login"
 ACCOUNT_PATH: Final = "/console/account"

@@ -1,11 +1,10 @@
 """The role list, and forms for creating, editing, and deleting roles."""
 
-from __future__ import annotations
-
 import dataclasses
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
+from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
 from rollbook.patterns import WILDCARD
@@ -25,23 +24,15 @@ from rollbook_registry.auth.core.role_records import (
     encode_access,
     is_built_in,
 )
-from rollbook_registry.console.framework.action_form import Action, compute_version
+from rollbook_registry.auth.role_management import RoleService
+from rollbook_registry.console.framework.action_form import Action, ActionPages, compute_version
 from rollbook_registry.console.framework.allowed_actions import find_refusal
 from rollbook_registry.console.framework.api_calls import ApiCall
 from rollbook_registry.console.framework.forms import MAX_FIELDS, FormField, FormValues, drop_empty
-from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.rendering import reject_namespace_title
+from rollbook_registry.console.framework.page_types import Page, PageRequest
+from rollbook_registry.console.framework.rendering import Renderer, reject_namespace_title
 from rollbook_registry.console.text.translation import gettext
-from rollbook_registry.console.views.service_list import paginate
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.auth.role_management import RoleService
-    from rollbook_registry.console.framework.action_form import ActionPages
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.views.service_list import PageNumbers
+from rollbook_registry.console.views.service_list import PageNumbers, paginate
 
 ROLES_PATH: Final = "/console/roles"
 

@@ -4,11 +4,9 @@ A login starts with a link rather than a form, because the Content-Security-Poli
 to another site.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote, unquote
 
 import structlog
@@ -16,19 +14,18 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, make_external_identity
+from rollbook_registry.auth.oidc.claims import Person
 from rollbook_registry.auth.oidc.provider import LoginAttempt, OidcProvider, describe_error
-from rollbook_registry.auth.oidc.settings import CALLBACK_PATH
-from rollbook_registry.console.accounts.login_pages import LOGIN_PATH
-from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.auth.oidc.settings import CALLBACK_PATH, OidcSettings
+from rollbook_registry.console.accounts.login_pages import LOGIN_PATH, LoginPages
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import REGISTRY_URL
-from rollbook_registry.console.framework.sessions_and_csrf import audit_attempt, get_local_path, get_scheme
-
-if TYPE_CHECKING:
-    from rollbook_registry.auth.oidc.claims import Person
-    from rollbook_registry.auth.oidc.settings import OidcSettings
-    from rollbook_registry.console.accounts.login_pages import LoginPages
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
+from rollbook_registry.console.framework.sessions_and_csrf import (
+    BrowserSessions,
+    audit_attempt,
+    get_local_path,
+    get_scheme,
+)
 
 log = structlog.get_logger("rollbook.logins")
 

@@ -1,35 +1,36 @@
 """The user list, and forms for managing users, changing passwords, and logging people out."""
 
-from __future__ import annotations
+from typing import Any, Final, NamedTuple
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, Role
+from rollbook_registry.auth.core.auth_records import AuthRecords
+from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import BUILT_IN_ROLES, MAX_ROLES, is_built_in
 from rollbook_registry.auth.core.user_records import check_username
-from rollbook_registry.auth.session_management import check_can_end_sessions, check_person_name
+from rollbook_registry.auth.session_management import (
+    SessionService,
+    check_can_end_sessions,
+    check_person_name,
+)
+from rollbook_registry.auth.user_management import UserService
 from rollbook_registry.console.accounts.login_pages import LOGIN_PATH
 from rollbook_registry.console.accounts.role_pages import describe_built_in
-from rollbook_registry.console.framework.action_form import Action, check_name_is_free, compute_version
+from rollbook_registry.console.framework.action_form import (
+    Action,
+    ActionPages,
+    check_name_is_free,
+    compute_version,
+)
 from rollbook_registry.console.framework.allowed_actions import find_refusal
 from rollbook_registry.console.framework.api_calls import ApiCall
 from rollbook_registry.console.framework.forms import MAX_FIELDS, FormField, FormValues, drop_empty
-from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.page_types import Page, PageRequest
+from rollbook_registry.console.framework.rendering import Renderer
 from rollbook_registry.console.text.translation import gettext
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.auth.core.auth_records import AuthRecords
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.session_management import SessionService
-    from rollbook_registry.auth.user_management import UserService
-    from rollbook_registry.console.framework.action_form import ActionPages
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
 
 USERS_PATH: Final = "/console/users"
 

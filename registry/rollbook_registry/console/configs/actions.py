@@ -1,13 +1,15 @@
 """Actions for deleting or rolling back a configuration and for promoting or stopping a gray release."""
 
-from __future__ import annotations
-
 import dataclasses
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.draft_bases import find_base_version, get_current_version
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.core.write_request import ConfigDetails
@@ -20,25 +22,14 @@ from rollbook_registry.console.configs.pages import (
     get_config_key,
     parse_version,
 )
-from rollbook_registry.console.framework.action_form import Action, compute_version
-from rollbook_registry.console.framework.api_calls import make_config_call
-from rollbook_registry.console.framework.forms import FormField
+from rollbook_registry.console.framework.action_form import Action, ActionPages, compute_version
+from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
+from rollbook_registry.console.framework.forms import FormField, FormValues
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import format_config_key, make_config_url
 from rollbook_registry.console.text.api_codes import translate_code
 from rollbook_registry.console.text.translation import gettext
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.console.framework.action_form import ActionPages
-    from rollbook_registry.console.framework.api_calls import ApiCall
-    from rollbook_registry.console.framework.forms import FormValues
-    from rollbook_registry.console.framework.page_types import Page, PageRequest
-    from rollbook_registry.console.views.config_text import DiffLine
+from rollbook_registry.console.views.config_text import DiffLine
 
 _MAX_SHOWN_CHARACTERS = 200
 

@@ -3,33 +3,26 @@
 A copy packs the selection into an archive and passes it to the import page, which previews and publishes it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlencode
+
+from aiohttp import web
 
 from rollbook.errors import bad_value
 from rollbook.model.identifiers import check_namespace
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.config_access import WRITE
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.write_validation import MAX_WRITES
-from rollbook_registry.console.configs.pages import CONFIGS_PATH, find_selected
-from rollbook_registry.console.framework.action_form import Action, compute_version
+from rollbook_registry.console.configs.imports import ConfigImport
+from rollbook_registry.console.configs.pages import CONFIGS_PATH, ConfigPages, find_selected
+from rollbook_registry.console.framework.action_form import Action, ActionPages, compute_version
 from rollbook_registry.console.framework.api_calls import ApiCall
-from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import format_config_key, reject_namespace_title
 from rollbook_registry.console.text.translation import format_quantity, gettext
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.console.configs.imports import ConfigImport
-    from rollbook_registry.console.configs.pages import ConfigPages
-    from rollbook_registry.console.framework.action_form import ActionPages
-    from rollbook_registry.console.framework.page_types import PageRequest
 
 MAX_NAMES: Final = 10
 """Maximum number of data IDs to name in the confirmation message."""

@@ -8,28 +8,22 @@ Browsers do not submit cleared checkboxes, so the form also carries the names of
 has offered. This is how the next preview tells an excluded configuration from a new one.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.config_access import READ
-from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import ConfigCatalog
+from rollbook_registry.configs.core.records import ConfigRecord, VersionKey
 from rollbook_registry.console.configs.pages import find_write_refusal, parse_config_name, parse_version
+from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
+from rollbook_registry.console.framework.forms import FormValues
+from rollbook_registry.console.framework.page_types import PageRequest
+from rollbook_registry.console.views.config_text import DiffLine
 from rollbook_registry.incidents.undo import find_numbered_record
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
-    from rollbook_registry.console.framework.forms import FormValues
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.views.config_text import DiffLine
 
 TAKE_PREFIX: Final = "take."
 OFFERED_FIELD: Final = "offered"

@@ -1,8 +1,7 @@
 """Turns the percentage in the gray release form into addresses."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable
+from typing import Any, NamedTuple
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.config_responses import TERMINATING, UNHEALTHY
@@ -10,11 +9,7 @@ from rollbook.model.configs import BETA, MAX_GRAY_IPS, TAG_PREFIX
 from rollbook.phrases import Phrase
 from rollbook_common.api.config_delivery import DELIVERED
 from rollbook_common.rollouts.selection import MUCH_LARGER, count_share, select_targets
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_registry.console.framework.forms import FormValues
+from rollbook_registry.console.framework.forms import FormValues
 
 
 class ClientShare(NamedTuple):

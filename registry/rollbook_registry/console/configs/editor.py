@@ -9,11 +9,10 @@ form, so the two requests can go to different replicas.
 The text area always holds the real content, so that a mask cannot be published in place of a secret.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -25,6 +24,7 @@ from rollbook.model.configs import (
     CONFIG_TYPES,
     MAX_GRAY_IPS,
     TAG_PREFIX,
+    ConfigKey,
     guess_config_type,
     make_config_key,
     make_gray_query,
@@ -39,13 +39,22 @@ from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_common.configs.text_merge import CONFLICT_END, CONFLICT_START, merge_texts
 from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.draft_bases import find_base_version, get_current_version
 from rollbook_registry.configs.core.proposal_rules import make_no_proposal_error
-from rollbook_registry.configs.core.records import FORMAL, PROPOSAL, HistoryKey, VersionKey, check_gray_name
+from rollbook_registry.configs.core.records import (
+    FORMAL,
+    PROPOSAL,
+    ConfigRecord,
+    HistoryKey,
+    VersionKey,
+    check_gray_name,
+)
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
-from rollbook_registry.console.configs.client_share import select_share
+from rollbook_registry.console.configs.client_share import ClientShare, select_share
 from rollbook_registry.console.configs.key_comparison import draft_promotion
 from rollbook_registry.console.configs.pages import (
     CONFIG_PATH,
@@ -57,33 +66,29 @@ from rollbook_registry.console.configs.pages import (
     parse_version,
 )
 from rollbook_registry.console.configs.variants_and_authors import make_variant_url, name_author
-from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
+from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller, make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
-from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.rendering import SECURITY_HEADERS, make_config_url, make_query_url
-from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
+from rollbook_registry.console.framework.page_types import Page, PageRequest
+from rollbook_registry.console.framework.rendering import (
+    SECURITY_HEADERS,
+    Renderer,
+    make_config_url,
+    make_query_url,
+)
+from rollbook_registry.console.framework.sessions_and_csrf import (
+    FORM_TOKEN_FIELD,
+    BrowserSessions,
+    get_scheme,
+)
 from rollbook_registry.console.text.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.config_text import (
+    DiffLine,
     can_be_typed,
     compare_texts,
     make_form_text,
     read_form_text,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.console.configs.client_share import ClientShare
-    from rollbook_registry.console.framework.api_calls import ApiCaller
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
-    from rollbook_registry.console.views.config_text import DiffLine
 
 MAX_INLINE_CONTENT_BYTES: Final = 32 * 1024
 """The command that copies a configuration contains its content, which quoting and escaping can multiply."""

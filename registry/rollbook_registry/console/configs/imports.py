@@ -8,12 +8,11 @@ matches. Large imports are split into batches. Each batch is atomic, but the imp
 Content is read from the archive whenever it is needed, so memory does not grow with its uncompressed size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib
 import re
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -34,33 +33,28 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
     split_into_batches,
 )
 from rollbook_registry.auth.core.config_access import WRITE
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.core.write_validation import MAX_WRITES, check_details
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.pages import CONFIGS_PATH, reveals_secrets
-from rollbook_registry.console.framework.api_calls import ApiCall
-from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import (
+    Renderer,
     format_namespace,
     make_query_url,
     reject_namespace_title,
 )
-from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
+from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, BrowserSessions
 from rollbook_registry.console.text.translation import format_quantity, gettext
-from rollbook_registry.console.views.config_text import compare_texts
+from rollbook_registry.console.views.config_text import DiffLine, compare_texts
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
+    # Creating a named tuple would resolve a lazy import, and load the zip libraries with the console.
     from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.console.framework.api_calls import ApiCaller
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
-    from rollbook_registry.console.views.config_text import DiffLine
 
 IMPORT_PATH: Final = "/console/import-configs"
 

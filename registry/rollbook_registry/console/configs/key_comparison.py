@@ -1,8 +1,7 @@
 """Compares the keys of two stored configurations, and drafts the promotion of selected differences."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Collection
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
@@ -18,15 +17,11 @@ from rollbook_common.configs.keys.comparison import (
 from rollbook_common.configs.keys.model import KeyedContent
 from rollbook_common.configs.keys.promotion import promote
 from rollbook_common.configs.keys.syntax_tree import KEYED_TYPES
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
 
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-
-    _Sides = list[tuple[bytes, str]]
+type _Sides = list[tuple[bytes, str]]
 
 MAX_DIFFERENCES: Final = 500
 """Maximum number of differences that a page lists. Their numbers must fit in the URL of the editor."""

@@ -1,15 +1,15 @@
 """The read-only configuration pages: list, details and history, diffs, comparisons, and downloads."""
 
-from __future__ import annotations
-
 import hashlib
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, quote_plus
 
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
+from rollbook.model.config_responses import ProposalInfo
 from rollbook.model.configs import CONFIG_TYPES, MAX_GRAY_IPS, ConfigKey, make_config_key
 from rollbook.model.identifiers import check_config_group, check_data_id, check_namespace
 from rollbook.patterns import WILDCARD, compile_wildcards
@@ -27,16 +27,20 @@ from rollbook_registry.api.nacos.http.configs.zip_exports import (
 )
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
-from rollbook_registry.configs.core.records import FORMAL, VersionKey, check_gray_name
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, VersionKey, check_gray_name
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.key_comparison import MAX_DIFFERENCES, KeyComparison, compare_keys
 from rollbook_registry.console.configs.variants_and_authors import name_author
-from rollbook_registry.console.framework.api_calls import make_config_call
-from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.api_calls import ApiCaller, make_config_call
+from rollbook_registry.console.framework.context import ConsoleContext
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import (
     SECURITY_HEADERS,
+    Renderer,
     format_config_key,
     format_namespace,
     make_config_url,
@@ -53,18 +57,6 @@ from rollbook_registry.console.views.config_text import (
 )
 from rollbook_registry.console.views.service_list import PageNumbers, paginate
 from rollbook_registry.incidents.core.reports import UsageQuestion, UsageReport
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from rollbook.model.config_responses import ProposalInfo
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.console.framework.api_calls import ApiCaller
-    from rollbook_registry.console.framework.context import ConsoleContext
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
 
 CONFIGS_PATH: Final = "/console/configs"
 CONFIG_PATH: Final = f"{CONFIGS_PATH}/{{namespace}}/{{group}}/{{data_id}}"

@@ -4,17 +4,21 @@ The form carries the ETag of the diff that it shows. The page does not update it
 then approve a change that appeared a moment before the click.
 """
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
+from rollbook.model.config_responses import ProposalInfo
+from rollbook.model.configs import ConfigKey
+from rollbook.parsers.findings import Finding
 from rollbook.phrases import Phrase
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
+from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.proposal_rules import compute_proposal_etag, make_no_proposal_error
 from rollbook_registry.configs.core.records import PROPOSAL, VersionKey
 from rollbook_registry.configs.core.write_request import Author
@@ -25,25 +29,13 @@ from rollbook_registry.console.configs.pages import (
     compare_versions,
     get_config_key,
 )
-from rollbook_registry.console.framework.api_calls import make_config_call
+from rollbook_registry.console.framework.api_calls import ApiCaller, make_config_call
 from rollbook_registry.console.framework.forms import read_form
-from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.rendering import make_config_url
-from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
+from rollbook_registry.console.framework.page_types import Page, PageRequest
+from rollbook_registry.console.framework.rendering import Renderer, make_config_url
+from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, BrowserSessions
 from rollbook_registry.console.text.translation import gettext
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook.model.config_responses import ProposalInfo
-    from rollbook.model.configs import ConfigKey
-    from rollbook.parsers.findings import Finding
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.console.framework.api_calls import ApiCaller
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
-    from rollbook_registry.console.views.config_text import DiffLine
+from rollbook_registry.console.views.config_text import DiffLine
 
 _OPERATIONS: Final = {"publish": "publish_config_proposal", "remove": "delete_config_proposal"}
 

@@ -1,18 +1,19 @@
 """Replaces a string in many configurations, after a preview of every changed line."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Collection, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from aiohttp import web
 
 from rollbook.errors import Problem, missing_value
-from rollbook.model.configs import compute_md5
+from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook.phrases import Phrase
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.text_replacement import Replacement
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
@@ -31,24 +32,17 @@ from rollbook_registry.console.configs.bulk_changes import (
 )
 from rollbook_registry.console.configs.pages import CONFIGS_PATH
 from rollbook_registry.console.framework.action_form import compute_version
-from rollbook_registry.console.framework.api_calls import make_config_call
+from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller, make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
-from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.recent_searches import get_search_text
-from rollbook_registry.console.framework.rendering import make_query_url
-from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, SEARCH_PATH
+from rollbook_registry.console.framework.rendering import Renderer, make_query_url
+from rollbook_registry.console.framework.sessions_and_csrf import (
+    FORM_TOKEN_FIELD,
+    SEARCH_PATH,
+    BrowserSessions,
+)
 from rollbook_registry.console.views.config_text import compare_texts
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
 
 REPLACE_PATH: Final = "/console/replace-configs"
 

@@ -1,18 +1,10 @@
 """Links to the variants of a configuration, and names the authors of its versions."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from rollbook_registry.auth.core.identity import format_author
-from rollbook_registry.configs.core.records import FORMAL
+from rollbook.model.configs import ConfigKey
+from rollbook_registry.auth.core.identity import ClientIdentity, format_author
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.records import FORMAL, ConfigRecord
 from rollbook_registry.console.framework.rendering import make_config_url, make_query_url
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.records import ConfigRecord
 
 
 def make_variant_url(key: ConfigKey, gray: str) -> str:

@@ -10,37 +10,33 @@ After a conflict, the form returns with the viewer's edits applied to the curren
 the viewer has edited, the form carries a fingerprint of each value that it started with.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
+from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
 import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook.model import EntryRef
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.console.framework.allowed_actions import find_refusal
+from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
 from rollbook_registry.console.framework.forms import MAX_FIELDS, FormField, FormValues, read_form
-from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.rendering import reject_namespace_title
-from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
+from rollbook_registry.console.framework.page_types import Page, PageRequest
+from rollbook_registry.console.framework.rendering import Renderer, reject_namespace_title
+from rollbook_registry.console.framework.sessions_and_csrf import (
+    FORM_TOKEN_FIELD,
+    BrowserSessions,
+    get_scheme,
+)
+from rollbook_registry.console.views.config_text import DiffLine
 from rollbook_registry.storage.core.preconditions import IF_MATCH, IF_NONE_MATCH
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container, Sequence
-
-    from rollbook.model import EntryRef
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
-    from rollbook_registry.console.views.config_text import DiffLine
 
 STEP_FIELD: Final = "step"
 PREVIEW_STEP: Final = "preview"

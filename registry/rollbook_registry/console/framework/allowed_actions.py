@@ -4,26 +4,18 @@ Forms call the ``check_`` methods, which raise an error that explains the denial
 methods through the global ``can``. These checks only affect what is shown; the API authorizes every change.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from rollbook.errors import Problem
-from rollbook.model import EntryRef
-from rollbook.model.identifiers import parse_instance_key
+from rollbook.model import EntryRef, Instance
+from rollbook.model.identifiers import ServiceKey, parse_instance_key
 from rollbook.phrases import gettext_noop
 from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.auth.core.role_records import WRITE
+from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.discovery.override_access import OverrideAccess
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.catalog import Catalog
 
 
 class Abilities:

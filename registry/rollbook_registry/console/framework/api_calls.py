@@ -5,35 +5,26 @@ Executing it invokes the API's own route handler, so the console cannot bypass t
 permission checks.
 """
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 import msgspec
 from aiohttp import web
 from multidict import CIMultiDict
 
-from rollbook.model.configs import IF_VERSION_HEADER
-from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook.model.configs import IF_VERSION_HEADER, ConfigKey
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_registry.api.declarations.api_request import ApiRequest, make_large_body_error
-from rollbook_registry.api.declarations.route_types import TEXT
+from rollbook_registry.api.declarations.route_types import TEXT, Route
 from rollbook_registry.api.http.audit_events import describe_route
 from rollbook_registry.api.serving.middleware import CONTEXT_KEY
 from rollbook_registry.auth.audit import AuditedRequest, get_audited_request
-from rollbook_registry.auth.core.identity import CURRENT_IDENTITY
+from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, ClientIdentity
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.storage.core.preconditions import compute_etag
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.declarations.route_types import Route
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.core.catalog import StoredConfig
 
 PASSWORD_PLACEHOLDER: Final = "\N{BULLET}password\N{BULLET}"  # noqa: S105  # not a real password
 """Replaced with ``$PASSWORD`` in ``curl`` commands, so that a page never displays a password."""

@@ -1,27 +1,25 @@
 """The registry components that console pages depend on."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.declarations.route_types import Route
+from rollbook_registry.api.serving.long_polls import LongPolls
+from rollbook_registry.auth.core.auth_records import AuthRecords
+from rollbook_registry.auth.logins import LoginService
+from rollbook_registry.auth.role_management import RoleService
+from rollbook_registry.auth.session_management import SessionService
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.incidents.timeline import TimelineReader
+from rollbook_registry.incidents.usage import ServiceUsage
+from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.storage.core.interface import RecordStore
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.api.declarations.route_types import Route
-    from rollbook_registry.api.serving.long_polls import LongPolls
-    from rollbook_registry.auth.core.auth_records import AuthRecords
-    from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.auth.role_management import RoleService
-    from rollbook_registry.auth.session_management import SessionService
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.incidents.timeline import TimelineReader
-    from rollbook_registry.incidents.usage import ServiceUsage
-    from rollbook_registry.replication.client_reports import ClientReport
+    # Creating the dataclass would resolve a lazy import, and load replication into every registry.
     from rollbook_registry.replication.replicator import Replication
-    from rollbook_registry.storage.core.interface import RecordStore
 
 
 @dataclass(kw_only=True, eq=False)

@@ -5,10 +5,9 @@ logs in from another tab, so this works with every login method and on any repli
 page's token, so the viewer sees the page once more, with the name of the account that will make the change.
 """
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
 
 from aiohttp import web
 
@@ -19,14 +18,13 @@ from rollbook_registry.api.serving.middleware import IDENTITY_KEY
 from rollbook_registry.api.serving.multipart_forms import MULTIPART
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 from rollbook_registry.console.framework.forms import MAX_CONTENT_FORM_BYTES, read_form
-from rollbook_registry.console.framework.sessions_and_csrf import ENDED_SESSION_KEY, FORM_TOKEN_FIELD
+from rollbook_registry.console.framework.rendering import Renderer
+from rollbook_registry.console.framework.sessions_and_csrf import (
+    ENDED_SESSION_KEY,
+    FORM_TOKEN_FIELD,
+    BrowserSessions,
+)
 from rollbook_registry.console.framework.submissions import get_submitted_fields
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
 
 _MAX_FIELDS: Final = 10_000
 """This limit is higher than any form needs. The form's own limits apply when the draft is resubmitted."""

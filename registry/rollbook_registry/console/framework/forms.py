@@ -3,14 +3,14 @@
 Only the syntax of a value is checked here. Ranges and other rules are left to the API.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
+from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.limits import (
@@ -26,11 +26,6 @@ from rollbook_registry.api.percent_encoding import decode_form_value
 from rollbook_registry.api.serving.middleware import read_limited_body
 from rollbook_registry.console.framework.api_calls import PASSWORD_PLACEHOLDER
 from rollbook_registry.console.framework.page_types import FIELDS_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping, Sequence
-
-    from aiohttp import web
 
 FORM_CONTENT_TYPE: Final = "application/x-www-form-urlencoded"
 

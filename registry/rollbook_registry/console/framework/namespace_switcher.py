@@ -4,21 +4,17 @@ The ``namespace`` query parameter of a top-level page selects a namespace, so li
 cookie carries the choice to other pages. An empty value selects all namespaces.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote, urlencode
 
+from aiohttp import web
+
 from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.console.framework.context import ConsoleContext
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.console.framework.context import ConsoleContext
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 NAMESPACE_COOKIE: Final = "rollbook-namespace"
 REFRESH_HEADER: Final = "Rollbook-Namespace"

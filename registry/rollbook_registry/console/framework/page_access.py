@@ -1,18 +1,12 @@
 """Describes a viewer's access, so that a page or a stored result can be withdrawn when any of it is lost."""
 
-from __future__ import annotations
-
 import hashlib
+from collections.abc import Mapping
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.console.framework.context import ConsoleContext
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity
+from rollbook_registry.console.framework.context import ConsoleContext
 
 ACCESS_ATTRIBUTES: Final[ContextVar[Mapping[str, str]]] = ContextVar("access_attributes")
 """The attributes that tell ``console.js`` which access the current page depends on."""

@@ -1,23 +1,17 @@
 """The route and request types shared by all console pages."""
 
-from __future__ import annotations
-
 import re
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import unquote
 
 from aiohttp import web
 
-from rollbook.errors import bad_value
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from rollbook.errors import Problem
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
+from rollbook.errors import Problem, bad_value
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 _PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
 

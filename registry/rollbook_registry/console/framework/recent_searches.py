@@ -4,20 +4,16 @@ The term is stored in a short-lived cookie, and the URL of the results page only
 response to a POST, that page works with the browser's reload and back buttons, on any replica.
 """
 
-from __future__ import annotations
-
 import secrets
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import parse_qsl, quote
 
 from aiohttp import web
 
 from rollbook.errors import bad_size
 from rollbook_registry.console.framework.forms import read_form
+from rollbook_registry.console.framework.page_types import PageRequest
 from rollbook_registry.console.framework.sessions_and_csrf import SEARCH_COOKIE, SEARCH_PATH, get_scheme
-
-if TYPE_CHECKING:
-    from rollbook_registry.console.framework.page_types import PageRequest
 
 _MAX_BYTES: Final = 3000
 

@@ -4,23 +4,23 @@ Every page is sent with a Content-Security-Policy that allows only the registry'
 templates cannot use inline scripts or styles.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import time
 import zlib
+from collections.abc import Iterable, Mapping
 from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 import jinja2
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import format_url_host, parse_instance_key
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey, format_url_host, parse_instance_key
 from rollbook.phrases import Phrase
 from rollbook_common.api.config_delivery import describe_state
 from rollbook_common.api.failures import POD_PROBLEMS
@@ -28,8 +28,9 @@ from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.api.store_failures import get_store_advice
 from rollbook_common.api.timeline import SUSPECT_SECONDS
 from rollbook_registry.auth.core.grant_evaluation import describe_grant_source
-from rollbook_registry.auth.core.identity import format_author
+from rollbook_registry.auth.core.identity import ClientIdentity, format_author
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
+from rollbook_registry.console.framework.namespace_switcher import NamespaceSwitcher
 from rollbook_registry.console.text.api_codes import translate_code
 from rollbook_registry.console.text.translation import (
     LANGUAGE,
@@ -40,16 +41,8 @@ from rollbook_registry.console.text.translation import (
     translate,
 )
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
+from rollbook_registry.console.views.config_text import DiffLine
 from rollbook_registry.console.views.event_texts import describe_burst, describe_entry, row_tone
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.console.framework.namespace_switcher import NamespaceSwitcher
-    from rollbook_registry.console.views.config_text import DiffLine
 
 STATIC_DIRECTORY: Final = Path(__file__).parents[1] / "static"
 TEMPLATE_DIRECTORY: Final = Path(__file__).parents[1] / "templates"

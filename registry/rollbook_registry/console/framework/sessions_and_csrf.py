@@ -12,15 +12,13 @@ Cookies are ``HttpOnly`` and ``SameSite=Strict``. In addition, every POST must i
 derived from a cookie. The token also contains a nonce, which identifies one rendering of a form.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re
 import secrets
 import shlex
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from aiohttp import web
@@ -30,18 +28,15 @@ from rollbook.phrases import Phrase
 from rollbook_registry.api.serving.middleware import AUTHENTICATOR_KEY
 from rollbook_registry.auth.audit import AuditedRequest
 from rollbook_registry.auth.core import password_rules
-from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Login
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, ClientIdentity, Login
 from rollbook_registry.auth.core.login_lifetimes import COMMAND_LINE_TOKEN_TTL, MAX_SESSION_AGE
 from rollbook_registry.auth.core.logout_records import SESSION_ID
 from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
+from rollbook_registry.auth.logins import LoginResult, LoginService
+from rollbook_registry.auth.oidc.settings import OidcSettings
+from rollbook_registry.auth.session_management import SessionService
 from rollbook_registry.console.framework.submissions import Submissions
 from rollbook_registry.console.text.translation import gettext, translate
-
-if TYPE_CHECKING:
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.logins import LoginResult, LoginService
-    from rollbook_registry.auth.oidc.settings import OidcSettings
-    from rollbook_registry.auth.session_management import SessionService
 
 SESSION_COOKIE: Final = "rollbook-login"
 FORM_COOKIE: Final = "rollbook-form"

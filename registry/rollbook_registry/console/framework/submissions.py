@@ -9,12 +9,11 @@ runs to completion.
 Results are kept in memory, so a repetition that reaches another replica runs again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import hashlib
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
 
 from aiohttp import web
 
@@ -23,9 +22,6 @@ from rollbook.phrases import Phrase
 from rollbook_registry.api.nacos.http.configs.zip_uploads import UPLOAD_KEY
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.console.framework.page_types import FIELDS_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 KEEP_SECONDS: Final = 900.0
 MAX_KEPT_BYTES: Final = 16 * 1024 * 1024

@@ -1,21 +1,15 @@
 """The client page, which shows the instances, configurations, and subscriptions at an IP address."""
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
+from aiohttp import web
 
 from rollbook.model.identifiers import check_ip
-from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.context import ConsoleContext
+from rollbook_registry.console.framework.page_types import Page, PageRequest
+from rollbook_registry.console.framework.rendering import Renderer
 from rollbook_registry.console.views.client import build_client_view
-from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.console.framework.context import ConsoleContext
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, ClientReport, collect_reports
 
 MAX_ITEMS: Final = 500
 """Maximum number of configurations, and of services, to request from each replica."""

@@ -1,17 +1,12 @@
 """Links from a service's console page to external dashboards and logs (``--dashboard-links``)."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
 from rollbook.errors import bad_value
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model.identifiers import ServiceKey
+from rollbook.model.identifiers import ServiceKey
 
 _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 _PLACEHOLDERS: Final = frozenset({"namespace", "group", "service"})

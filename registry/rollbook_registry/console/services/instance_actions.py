@@ -1,22 +1,23 @@
 """Instance actions: take offline, bring online, override, remove, and register a persistent instance."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rollbook.errors import Problem
-from rollbook.model import EntryRef
+from rollbook.model import EntryRef, Instance
 from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
+    ServiceKey,
     format_url_host,
 )
 from rollbook.model.records import RESOURCE_METADATA_KEY
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.program.pacing import run_paced
-from rollbook_registry.console.framework.action_form import Action, compute_version
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.console.framework.action_form import Action, ActionPages, compute_version
 from rollbook_registry.console.framework.allowed_actions import Abilities, find_refusal, make_ref
-from rollbook_registry.console.framework.api_calls import make_service_call
+from rollbook_registry.console.framework.api_calls import ApiCall, make_service_call
 from rollbook_registry.console.framework.forms import (
     FormField,
     FormValues,
@@ -24,6 +25,7 @@ from rollbook_registry.console.framework.forms import (
     format_number_field,
     format_pairs,
 )
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import make_instance_url, make_service_url
 from rollbook_registry.console.services.service_settings import (
     make_check_fields,
@@ -34,20 +36,11 @@ from rollbook_registry.console.services.service_settings import (
     read_service_fields,
 )
 from rollbook_registry.console.text.translation import gettext
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.memberships import list_instance_memberships
 from rollbook_registry.naming.state.effective_overrides import find_counterparts
-
-if TYPE_CHECKING:
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.console.framework.action_form import ActionPages
-    from rollbook_registry.console.framework.api_calls import ApiCall
-    from rollbook_registry.console.framework.page_types import Page, PageRequest
-    from rollbook_registry.discovery.registry import Registry
 
 INSTANCE_PATH = "/console/services/{namespace}/{group}/{service}/instances/{key}"
 

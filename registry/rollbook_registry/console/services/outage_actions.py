@@ -1,21 +1,14 @@
 """The action that dismisses the outage of a service."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
-from rollbook_registry.console.framework.action_form import Action
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.console.framework.action_form import Action, ActionPages
 from rollbook_registry.console.framework.api_calls import make_service_call
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.services.service_pages import SERVICE_PATH, parse_service_path
 from rollbook_registry.console.text.translation import gettext
-
-if TYPE_CHECKING:
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.console.framework.action_form import ActionPages
-    from rollbook_registry.console.framework.page_types import Page, PageRequest
-    from rollbook_registry.discovery.outage_detection import OutageTracker
+from rollbook_registry.discovery.outage_detection import OutageTracker
 
 
 def make_outage_pages(outages: OutageTracker, access: ServiceAccess, actions: ActionPages) -> list[Page]:

@@ -4,16 +4,15 @@ Handlers parse the request and leave the rest to the ``views`` package. Search a
 instance, so they yield to the event loop between batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook.model import EntryRef
+from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import (
     ServiceKey,
     check_group,
@@ -22,26 +21,30 @@ from rollbook.model.identifiers import (
     parse_instance_key,
 )
 from rollbook.selector import parse_selector
+from rollbook_common.api.broken_configs import BrokenConfig
 from rollbook_common.api.config_delivery import UndeliveredConfig, group_problems
 from rollbook_common.api.config_search import ConfigMatches
+from rollbook_common.api.timeline import Suspects, Timeline
 from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.http.configs.clients import collect_deliveries
 from rollbook_registry.api.http.services.diagnostics import collect_rejections
 from rollbook_registry.api.serving.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors
 from rollbook_registry.configs.content_search import ContentSearch
+from rollbook_registry.configs.core.records import ConfigRecord
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
+from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADER
-from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.recent_searches import get_search_text, start_search
-from rollbook_registry.console.framework.rendering import format_address, format_namespace
+from rollbook_registry.console.framework.rendering import Renderer, format_address, format_namespace
 from rollbook_registry.console.framework.sessions_and_csrf import SEARCH_PATH
 from rollbook_registry.console.text.translation import translate
 from rollbook_registry.console.views.incidents import Incident, group_incidents
 from rollbook_registry.console.views.instance import build_instance_view
 from rollbook_registry.console.views.instance_search import INSTANCE_HEALTH_CHOICES, InstanceSearch
 from rollbook_registry.console.views.nodes import NodeScan
-from rollbook_registry.console.views.overview import MAX_LISTED, build_overview
+from rollbook_registry.console.views.overview import MAX_LISTED, Overview, build_overview
 from rollbook_registry.console.views.search import MAX_FOUND, Findings
 from rollbook_registry.console.views.service import build_service_view
 from rollbook_registry.console.views.service_list import (
@@ -55,23 +58,13 @@ from rollbook_registry.console.views.service_list import (
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS, combine_reports
 from rollbook_registry.console.views.topology import build_topology
+from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
 from rollbook_registry.incidents.core.reports import UsageQuestion
 from rollbook_registry.incidents.timeline import TimelineFilter
 from rollbook_registry.naming.reports.dubbo_splits import check_dubbo_split
+from rollbook_registry.naming.reports.event_history import PastEvent
 from rollbook_registry.naming.reports.memberships import list_instance_memberships
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.api.broken_configs import BrokenConfig
-    from rollbook_common.api.timeline import Suspects, Timeline
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.console.framework.context import ConsoleContext
-    from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.console.framework.rendering import Renderer
-    from rollbook_registry.console.views.overview import Overview
-    from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
-    from rollbook_registry.naming.reports.event_history import PastEvent
 
 SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
 

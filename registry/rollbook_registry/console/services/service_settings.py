@@ -1,16 +1,20 @@
 """Forms for creating a service, and for editing its settings and those of its instance clusters."""
 
-from __future__ import annotations
-
 import dataclasses
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from rollbook.balance.strategies import DEFAULT_STRATEGY, STRATEGIES
 from rollbook.errors import Problem, bad_value
 from rollbook.model.balancing_settings import Balancing
-from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_cluster, make_service_key
+from rollbook.model.identifiers import (
+    DEFAULT_GROUP,
+    DEFAULT_NAMESPACE,
+    ServiceKey,
+    check_cluster,
+    make_service_key,
+)
 from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.records import (
     CHECK_TYPES,
@@ -23,9 +27,15 @@ from rollbook.model.records import (
 from rollbook.model.traffic_split import Subset, check_split
 from rollbook.phrases import Phrase
 from rollbook_common.api.split_callers import BALANCING_SCOPE
-from rollbook_registry.console.framework.action_form import Action, compute_version, make_exists_error
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.console.framework.action_form import (
+    Action,
+    ActionPages,
+    compute_version,
+    make_exists_error,
+)
 from rollbook_registry.console.framework.allowed_actions import Abilities
-from rollbook_registry.console.framework.api_calls import make_service_call
+from rollbook_registry.console.framework.api_calls import ApiCall, make_service_call
 from rollbook_registry.console.framework.forms import (
     FormField,
     FormValues,
@@ -33,16 +43,10 @@ from rollbook_registry.console.framework.forms import (
     format_number_field,
     format_pairs,
 )
+from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import SWITCHER, make_service_url
 from rollbook_registry.console.text.translation import gettext
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.console.framework.action_form import ActionPages
-    from rollbook_registry.console.framework.api_calls import ApiCall
-    from rollbook_registry.console.framework.page_types import Page, PageRequest
-    from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.discovery.registry import Registry
 
 SETTINGS_PATH: Final = "/console/services/{namespace}/{group}/{service}/settings"
 

@@ -1,7 +1,5 @@
 """Translates the API's codes and field names that pages show as words. Unlike messages, they never change."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rollbook.phrases import gettext_noop

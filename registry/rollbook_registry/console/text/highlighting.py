@@ -5,16 +5,13 @@ global interpreter lock, so the limits on size and line length keep each match s
 time bounds the total. Content that exceeds a limit is shown as plain text.
 """
 
-from __future__ import annotations
-
 import re
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from markupsafe import Markup, escape
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+lazy from pygments.lexers import get_lexer_by_name  # type: ignore[import-untyped]
 
 MAX_HIGHLIGHTED_BYTES: Final = 128 * 1024
 MAX_HIGHLIGHTED_LINE: Final = 2000
@@ -55,9 +52,6 @@ def highlight_lines(content: bytes, config_type: str) -> list[Markup] | None:
 
 def _find_tokens(text: str, config_type: str) -> Iterator[tuple[str, int]]:
     """Yield each token's CSS class and end offset, stopping when the CPU time limit is reached."""
-    # Imported on demand, because a registry whose console is not used should not pay for it.
-    from pygments.lexers import get_lexer_by_name  # type: ignore[import-untyped]  # noqa: PLC0415
-
     lexer = get_lexer_by_name(_LEXERS[config_type])
     deadline = time.thread_time() + MAX_CPU_SECONDS
     position = int(text.startswith("\ufeff"))

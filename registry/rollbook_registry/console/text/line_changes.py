@@ -1,15 +1,11 @@
 """Finds and marks the parts of a line that differ from the line that it replaces, in linear time."""
 
-from __future__ import annotations
-
 import itertools
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 from markupsafe import Markup, escape
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 Span = tuple[int, int]
 

@@ -5,8 +5,6 @@ extracts them, along with the phrases that the console shares with the API (see 
 compiles the catalogs in ``locales``. A catalog is loaded when a viewer first needs it.
 """
 
-from __future__ import annotations
-
 import re
 from contextvars import ContextVar
 from functools import cache

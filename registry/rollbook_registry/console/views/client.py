@@ -1,25 +1,19 @@
 """Builds the client page from each replica's report on the clients at an IP address."""
 
-from __future__ import annotations
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
+from rollbook.model import Instance
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.config_delivery import DELIVERED
+from rollbook_registry.configs.core.catalog import ConfigCatalog
+from rollbook_registry.configs.core.listener_reports import ConfigClientState
 from rollbook_registry.configs.core.records import VersionKey
-from rollbook_registry.naming.model.service_filter import any_service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from rollbook.model import Instance
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.listener_reports import ConfigClientState
-    from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
+from rollbook_registry.replication.client_reports import ClientReport
 
 
 class ClientConfigRow(NamedTuple):

@@ -1,18 +1,13 @@
 """Generates the curl, Python, and Java examples shown on service and configuration pages."""
 
-from __future__ import annotations
-
 import json
 import shlex
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode
 
-from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
 from rollbook_registry.console.text.translation import gettext
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook.model.identifiers import ServiceKey
 
 SIDECAR_URL: Final = "http://localhost:8849"
 

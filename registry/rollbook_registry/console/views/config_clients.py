@@ -1,7 +1,5 @@
 """Groups the clients of a configuration by service."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from rollbook.model.config_responses import UNHEALTHY

@@ -4,12 +4,11 @@ Browsers normalize the line endings in a text area. To keep an edit from changin
 line endings and byte order mark are restored when the form is submitted.
 """
 
-from __future__ import annotations
-
 import io
 import itertools
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 from markupsafe import Markup, escape
 
@@ -18,9 +17,6 @@ from rollbook_common.configs.text_diff import make_unified_diff, match_lines, un
 from rollbook_registry.console.text.highlighting import highlight_lines
 from rollbook_registry.console.text.line_changes import Span, count_equal, find_changes, mark_spans
 from rollbook_registry.console.text.translation import format_quantity, gettext
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MAX_DIFF_LINES: Final = 5000
 MAX_DIFF_CHARACTERS: Final = 300_000

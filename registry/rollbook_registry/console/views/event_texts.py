@@ -1,23 +1,17 @@
 """Describes instance events and groups consecutive similar events for the timelines."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from itertools import groupby
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from rollbook.model.configs import FORMAL
+from rollbook.model.identifiers import ServiceKey
 from rollbook.phrases import gettext_noop
 from rollbook_common.api.event_wording import get_event_text
-from rollbook_common.api.timeline import CONFIG, PODS_FAILING
+from rollbook_common.api.timeline import CONFIG, PODS_FAILING, TimelineEntry, TimelineRow
 from rollbook_registry.console.text.translation import format_quantity, gettext, translate
 from rollbook_registry.naming.model.events import EventReason
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.api.timeline import TimelineEntry, TimelineRow
-    from rollbook_registry.naming.reports.event_history import PastEvent
+from rollbook_registry.naming.reports.event_history import PastEvent
 
 _OVERRIDE_ACTIONS: Final = {"instance.offline": "offline", "instance.online": "online"}
 _BURST_TEXTS: Final = {

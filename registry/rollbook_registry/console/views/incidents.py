@@ -1,18 +1,12 @@
 """Groups failing services by their suspects, so that a page shows each suspect once."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Hashable, Mapping
+from typing import NamedTuple
 
-from rollbook_common.api.timeline import Suspects
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Mapping
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.api.failures import Failure
-    from rollbook_common.api.timeline import Suspect
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.failures import Failure
+from rollbook_common.api.timeline import Suspect, Suspects
 
 
 class Incident(NamedTuple):

@@ -1,28 +1,19 @@
 """Builds the instance page, which explains an instance's status even if it is no longer registered."""
 
-from __future__ import annotations
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-from rollbook.model.identifiers import format_url_host
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import ServiceKey, format_url_host
 from rollbook_common.api.memberships import Memberships
+from rollbook_common.api.responses import InstanceExplanation
 from rollbook_registry.console.text.translation import gettext, translate
-from rollbook_registry.console.views.event_texts import group_events
-from rollbook_registry.console.views.publishers import describe_publisher
+from rollbook_registry.console.views.event_texts import EventGroup, group_events
+from rollbook_registry.console.views.publishers import Publisher, describe_publisher
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.model.merge import group_key
-from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS
-from rollbook_registry.naming.reports.explanations import complete_ref, explain_with_reasons
+from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS, PastEvent
+from rollbook_registry.naming.reports.explanations import Explanation, complete_ref, explain_with_reasons
 from rollbook_registry.naming.reports.record_creators import describe_override_creator
-
-if TYPE_CHECKING:
-    from rollbook.model import EntryRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.api.responses import InstanceExplanation
-    from rollbook_registry.console.views.event_texts import EventGroup
-    from rollbook_registry.console.views.publishers import Publisher
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.reports.event_history import PastEvent
-    from rollbook_registry.naming.reports.explanations import Explanation
 
 MAX_EVENTS: Final = 50
 

@@ -1,16 +1,12 @@
 """Filters the instance table on a service page."""
 
-from __future__ import annotations
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
+from rollbook.errors import Problem
+from rollbook.model import Instance
 from rollbook.selector import MATCH_ALL, Selector
 from rollbook_registry.console.views.search import find_match
-
-if TYPE_CHECKING:
-    from rollbook.errors import Problem
-    from rollbook.model import Instance
-    from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.catalog import Catalog
 
 INSTANCE_HEALTH_CHOICES: Final = ("", "healthy", "unhealthy", "offline")
 

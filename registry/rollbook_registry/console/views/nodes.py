@@ -4,21 +4,15 @@ The catalog has no index by Kubernetes node, so both pages scan all instances an
 operator's entry for each pod.
 """
 
-from __future__ import annotations
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
+from rollbook.model import Instance
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.console.views.publishers import Publisher, describe_publisher, find_operator_entry
-from rollbook_registry.console.views.service_list import paginate
-from rollbook_registry.naming.model.service_filter import any_service
-
-if TYPE_CHECKING:
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.console.views.service_list import PageNumbers
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
+from rollbook_registry.console.views.service_list import PageNumbers, paginate
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
 
 INSTANCES_PER_PAGE: Final = 100
 

@@ -1,28 +1,21 @@
 """Builds the overview page: outages, totals, self-preservation, drift, and replica status."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.cluster_view import ClusterView
+from rollbook_common.api.failures import Failure
+from rollbook_common.api.outages import Outage
 from rollbook_common.api.private_instances import PRIVATE_INSTANCES_NOTE
+from rollbook_common.api.rejections import Rejection
+from rollbook_common.api.responses import DriftingPod
 from rollbook_registry.console.text.translation import format_quantity, gettext, ngettext
-from rollbook_registry.console.views.service_list import limit_to_namespace, make_service_row
-from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.console.views.service_list import ServiceRow, limit_to_namespace, make_service_row
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
 from rollbook_registry.naming.reports.drift import find_drifting_pods
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.api.cluster_view import ClusterView
-    from rollbook_common.api.failures import Failure
-    from rollbook_common.api.outages import Outage
-    from rollbook_common.api.rejections import Rejection
-    from rollbook_common.api.responses import DriftingPod
-    from rollbook_registry.console.views.service_list import ServiceRow
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 MAX_LISTED: Final = 20
 

@@ -1,20 +1,14 @@
 """Describes who registered an instance and, for a pod, where it runs."""
 
-from __future__ import annotations
+from collections.abc import Collection
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
+from rollbook.model import Entry, Instance
 from rollbook.phrases import gettext_noop
 from rollbook_common.nacos_client.copy_marks import get_origin
 from rollbook_registry.console.text.translation import gettext
-from rollbook_registry.naming.model.leases import LeaseKind
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook.model import Entry, Instance
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.leases import LeaseEntry
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.leases import LeaseEntry, LeaseKind
 
 _PUBLISHER_TEXTS: Final = {
     LeaseKind.SESSION: gettext_noop("a sidecar or the SDK"),

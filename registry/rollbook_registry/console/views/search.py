@@ -3,26 +3,18 @@
 There is no search index. Each search scans the whole catalog in small steps.
 """
 
-from __future__ import annotations
-
 import ipaddress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Collection
+from typing import Final, NamedTuple
 
-from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook.model import Instance
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.program.pausable_computations import Steps, sort_in_steps
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.publishers import find_operator_entry
-from rollbook_registry.console.views.service_list import list_with_down, make_service_row
-from rollbook_registry.naming.model.service_filter import any_service
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.console.views.service_list import ServiceRow
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
+from rollbook_registry.console.views.service_list import ServiceRow, list_with_down, make_service_row
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
 
 MAX_FOUND: Final = 50
 """Maximum number of results of each kind."""

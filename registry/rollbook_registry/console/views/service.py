@@ -1,52 +1,41 @@
 """Builds the service page: instances and their status, unregistered instances, subscribers, and history."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey, ServiceKey
+from rollbook_common.api.outages import Outage
 from rollbook_common.api.private_instances import (
     MISSING_NETWORK_ADVICE,
     UNIDENTIFIED_MACHINE_REASON,
     PrivateInstanceReport,
 )
+from rollbook_common.api.split_callers import DubboSplitReport
+from rollbook_common.api.timeline import Suspects
 from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.console.text.translation import gettext, ngettext
-from rollbook_registry.console.views.event_texts import describe_event, group_events
+from rollbook_registry.console.views.event_texts import EventGroup, describe_event, group_events
 from rollbook_registry.console.views.incidents import Incident, group_incidents
 from rollbook_registry.console.views.instance import format_reasons
 from rollbook_registry.console.views.instance_search import InstanceSearch
-from rollbook_registry.console.views.publishers import describe_publisher
+from rollbook_registry.console.views.publishers import Publisher, describe_publisher
 from rollbook_registry.console.views.search import is_exact_match
-from rollbook_registry.console.views.service_list import paginate
-from rollbook_registry.console.views.subscribers import combine_reports
-from rollbook_registry.console.views.traffic_shares import compute_request_shares
+from rollbook_registry.console.views.service_list import PageNumbers, paginate
+from rollbook_registry.console.views.subscribers import SubscriberView, combine_reports
+from rollbook_registry.console.views.topology import Topology
+from rollbook_registry.console.views.traffic_shares import RequestShares, compute_request_shares
 from rollbook_registry.discovery.private_reports import describe_private_instances
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.merge import group_key
 from rollbook_registry.naming.model.overrides import instance_ref
 from rollbook_registry.naming.model.service_filter import any_service
-from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS
+from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS, PastEvent
 from rollbook_registry.naming.reports.explanations import explain_with_reasons
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_common.api.outages import Outage
-    from rollbook_common.api.split_callers import DubboSplitReport
-    from rollbook_common.api.timeline import Suspects
-    from rollbook_registry.console.views.event_texts import EventGroup
-    from rollbook_registry.console.views.publishers import Publisher
-    from rollbook_registry.console.views.service_list import PageNumbers
-    from rollbook_registry.console.views.subscribers import SubscriberView
-    from rollbook_registry.console.views.topology import Topology
-    from rollbook_registry.console.views.traffic_shares import RequestShares
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.reports.event_history import PastEvent
 
 INSTANCES_PER_PAGE: Final = 100
 MAX_MISSING: Final = 20

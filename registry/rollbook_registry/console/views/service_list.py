@@ -1,26 +1,17 @@
 """Filters, sorts, and paginates the service list."""
 
-from __future__ import annotations
+from collections.abc import Callable, Collection
+from typing import Any, Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-from rollbook.model import is_protected
+from rollbook.model import Instance, is_protected
+from rollbook.model.identifiers import ServiceKey
 from rollbook.patterns import compile_wildcards
-from rollbook_common.program.pausable_computations import finish_steps, sort_in_steps
+from rollbook_common.program.pausable_computations import Steps, finish_steps, sort_in_steps
 from rollbook_registry.configs.core.search import make_name_pattern
-from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
 from rollbook_registry.naming.model.services import Service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-    from typing import Any
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.naming.state.durable_records import DurableRecords
+from rollbook_registry.naming.state.durable_records import DurableRecords
 
 SERVICES_PER_PAGE: Final = 50
 

@@ -1,24 +1,20 @@
 """Merges each replica's subscriber report into a single view of a service's subscribers."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final, NamedTuple
 
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.caller_shares import SHARE_REASONS, CallerShare, sort_caller_shares
+from rollbook_common.api.split_callers import SplitCaller
 from rollbook_registry.console.text.translation import gettext
-from rollbook_registry.discovery.subscriptions.subscriber_reports import CallerCount, subscriber_order
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.api.split_callers import SplitCaller
-    from rollbook_registry.discovery.subscriptions.subscriber_reports import (
-        SubscriberProgress,
-        SubscriberReport,
-    )
+from rollbook_registry.discovery.subscriptions.subscriber_reports import (
+    CallerCount,
+    SubscriberProgress,
+    SubscriberReport,
+    subscriber_order,
+)
 
 MAX_SUBSCRIBERS: Final = 50
 MAX_CALLERS: Final = 20

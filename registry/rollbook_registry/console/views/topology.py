@@ -3,18 +3,13 @@
 A service calls another service if a client that registered one of its instances subscribes to that service.
 """
 
-from __future__ import annotations
+from collections.abc import Iterable
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
+from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.console.views.service_list import ServiceRow, make_service_row
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 
 class Topology(NamedTuple):

@@ -3,24 +3,18 @@
 The registry never sees application traffic, so the shares are derived from weights rather than measured.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Collection
+from typing import Final, NamedTuple
 
 from rollbook.balance import DEFAULT_STRATEGY, eligible
 from rollbook.balance.weights import compute_local_share, compute_zone_factors
-from rollbook.model.traffic_split import divide_instances, divide_traffic, find_fallback
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
+from rollbook.model.traffic_split import SubsetShare, divide_instances, divide_traffic, find_fallback
 from rollbook.phrases import gettext_noop
 from rollbook_common.api.split_callers import SplitCaller, estimate_shares
 from rollbook_registry.console.text.translation import gettext
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook.model.traffic_split import SubsetShare
-    from rollbook_registry.naming.state.durable_records import SubscriberSettings
+from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
 _STRATEGY_TEXTS: Final = {
     "smooth-weighted-round-robin": gettext_noop("Requests are interleaved in proportion to weight"),

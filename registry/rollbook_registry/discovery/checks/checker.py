@@ -7,17 +7,18 @@ only the instances that are assigned to it.
 :class:`UnverifiedInstanceChecker` reuses that loop for pods without a sidecar while the operator is down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, Protocol
 
 import structlog
 
+from rollbook.model import Entry, EntryRef
 from rollbook.model.identifiers import NO_PORT
+from rollbook.model.records import Check
 from rollbook_common.program.waiting import wait_for_event
-from rollbook_registry.discovery.checks.core.schedule import CheckSchedule
+from rollbook_registry.discovery.checks.core.schedule import CheckSchedule, DueCheck
 from rollbook_registry.discovery.checks.core.verdict import (
     HealthEvaluator,
     HealthVerdict,
@@ -26,14 +27,7 @@ from rollbook_registry.discovery.checks.core.verdict import (
     ProbeTarget,
     VerdictReason,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.records import Check
-    from rollbook_registry.discovery.checks.core.schedule import DueCheck
-    from rollbook_registry.discovery.checks.metrics import CheckMetrics
+from rollbook_registry.discovery.checks.metrics import CheckMetrics
 
 log = structlog.get_logger("rollbook.checks")
 

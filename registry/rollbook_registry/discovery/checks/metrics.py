@@ -1,7 +1,5 @@
 """Prometheus metrics for the health checks that the registry runs."""
 
-from __future__ import annotations
-
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from rollbook_registry.runtime.metrics import LATENCY_BUCKETS

@@ -5,32 +5,29 @@ replicated like any other entries. When an instance is reassigned, the previous 
 the new replica has produced one. A reassignment therefore never changes an instance's health.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 import msgspec
 
+from rollbook.model import EntryRef
 from rollbook.model.identifiers import LeaseId
-from rollbook.model.records import Check
-from rollbook_registry.discovery.checks.core.verdict import VerdictReason
-from rollbook_registry.naming.model.leases import CHECK_FAILURE_KEY, CHECKER_LEASE_PREFIX, LeaseKind
+from rollbook.model.records import Check, PersistentInstance, ServiceSettings
+from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
+from rollbook_registry.discovery.checks.core.verdict import HealthVerdict, VerdictReason
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.naming.model.leases import (
+    CHECK_FAILURE_KEY,
+    CHECKER_LEASE_PREFIX,
+    LeaseEntry,
+    LeaseKind,
+)
 from rollbook_registry.naming.model.merge import group_key, newest_check_result
 from rollbook_registry.naming.model.record_kinds import PersistentInstanceChange, ServiceSettingsChange
 from rollbook_registry.naming.reports.record_creators import anonymous_creator_address
 from rollbook_registry.runtime.essential_tasks import stop_task
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook.model import EntryRef
-    from rollbook.model.records import PersistentInstance, ServiceSettings
-    from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
-    from rollbook_registry.discovery.checks.core.verdict import HealthVerdict
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.model.leases import LeaseEntry
-    from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.core.record_kind import RecordChange
 
 HANDOVER_POLL_INTERVAL: Final = 1.0
 

@@ -9,8 +9,6 @@ A failure of the registry itself or of its DNS server is reported as an inconclu
 not count against the instance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -18,22 +16,19 @@ import ipaddress
 import os
 import socket
 import ssl
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 import aiohappyeyeballs
 
 from rollbook.model.identifiers import format_url_host, strip_zone
 from rollbook_common.net import http_probe
+from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook_common.program.system_resources import is_local_shortage
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult, ProbeTarget
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from rollbook_common.net.address_filter import AddressFilter
 
 MAX_LINE: Final = 8192
 """Maximum length of a response line, in bytes. The reader pauses once it has buffered twice this much."""

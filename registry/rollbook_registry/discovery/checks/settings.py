@@ -1,7 +1,5 @@
 """Settings for the health checks of persistent instances."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

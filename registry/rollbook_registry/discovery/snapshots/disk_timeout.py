@@ -5,15 +5,11 @@ Operations therefore run in a worker thread while the caller waits briefly. Afte
 operations fail immediately until the disk responds, so a hang delays the event loop only once.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
+from collections.abc import Callable
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Final
 
 DISK_TIMEOUT: Final = 0.5
 """Maximum seconds that a request waits for an unresponsive disk."""

@@ -6,23 +6,19 @@ timestamps by writing the end of the range to disk before it uses them. After a 
 that value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import msgspec
 import structlog
 
 from rollbook_common.files.durable_files import PRIVATE_FILE_MODE, rename_damaged_file, sync_directory
 from rollbook_registry.discovery.snapshots.disk_timeout import DISK_TIMEOUT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 log = structlog.get_logger("rollbook.registry")
 

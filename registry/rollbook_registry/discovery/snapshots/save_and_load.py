@@ -9,13 +9,13 @@ No failure in this module is fatal. If the snapshot is unusable, it is renamed a
 Disk errors are logged and counted, and the save is retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -33,14 +33,8 @@ from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_
 from rollbook_registry.discovery.snapshots.core.journal_format import JournalEntry, LeaseRemoval, Removals
 from rollbook_registry.discovery.snapshots.core.snapshot_format import DecodedSnapshot, SnapshotHeader
 from rollbook_registry.discovery.snapshots.disk_timeout import DiskThread
-from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-    from pathlib import Path
-
-    from rollbook_registry.naming.model.events import Event, ServiceChanged
-    from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
+from rollbook_registry.naming.model.events import Event, LeaseWritten, PodsEnded, ServiceChanged
+from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
 
 log = structlog.get_logger("rollbook.registry")
 

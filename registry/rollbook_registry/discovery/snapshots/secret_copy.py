@@ -7,14 +7,13 @@ The copy is stored in a Secret rather than a ConfigMap because not every user is
 instance. It is not mounted, because tools such as Reloader restart a pod whenever a mounted Secret changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
 import lzma
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -23,6 +22,7 @@ import structlog
 from rollbook_common.files.envelope import UnusableFileError
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.auth.api_server_client import ApiServerClient, ApiServerError
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.discovery.snapshots.core.snapshot_format import (
     DecodedSnapshot,
     SnapshotHeader,
@@ -31,11 +31,6 @@ from rollbook_registry.discovery.snapshots.core.snapshot_format import (
 )
 from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from rollbook_registry.discovery.registry import Registry
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -4,24 +4,15 @@ A subscription exists only while the subscriber can read the service. Denied nam
 remembered, so that their subscriptions can start when access is granted.
 """
 
-from __future__ import annotations
+from collections.abc import Callable
 
-from typing import TYPE_CHECKING
-
-from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice
-from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import SUBSCRIPTION_COST
-from rollbook_registry.discovery.subscriptions.subscribers_and_limits import NO_LIST
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.program.pausable_computations import Steps
+from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice, NoticeQueue
+from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import SUBSCRIPTION_COST, PatternWork
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import NO_LIST, Subscriber
+from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
 from rollbook_registry.naming.model.service_filter import any_service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
-    from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
-    from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
 
 
 class RestrictedSubscribers:

@@ -12,34 +12,35 @@ Nacos clients receive full lists, which omit some instances. If such a list is t
 client has acknowledged, it is not sent, and the new version counts as acknowledged.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from rollbook import protocol
 from rollbook.model.digest import format_digest
-from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice, make_unsubscribed_frame
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.program.pausable_computations import Steps
+from rollbook_registry.discovery.subscriptions.initial_list_queue import (
+    Notice,
+    NoticeQueue,
+    make_unsubscribed_frame,
+)
 from rollbook_registry.discovery.subscriptions.large_lists import LargeListQueue
-from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, QUEUED_VERSION, FullListFrame
-from rollbook_registry.discovery.subscriptions.push_rounds import add_push_cost
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from rollbook import protocol
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
-    from rollbook_registry.discovery.subscriptions.list_frames import ListFrames
-    from rollbook_registry.discovery.subscriptions.push_rounds import PushRounds
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
-        KnownList,
-        Subscriber,
-        Subscription,
-        Topic,
-    )
-    from rollbook_registry.discovery.subscriptions.version_barriers import VersionBarriers
-    from rollbook_registry.naming.model.services import Service
+from rollbook_registry.discovery.subscriptions.list_frames import (
+    NO_VERSION,
+    QUEUED_VERSION,
+    FullListFrame,
+    ListFrames,
+)
+from rollbook_registry.discovery.subscriptions.push_rounds import PushRounds, add_push_cost
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
+    KnownList,
+    Subscriber,
+    Subscription,
+    Topic,
+)
+from rollbook_registry.discovery.subscriptions.version_barriers import VersionBarriers
+from rollbook_registry.naming.model.services import Service
 
 
 class _ChangeDelivery(NamedTuple):

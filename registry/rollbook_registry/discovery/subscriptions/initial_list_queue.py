@@ -4,20 +4,16 @@ A subscriber has at most one notice per service, and the frame is encoded only w
 that is blocked by flow control therefore cannot build up a backlog of lists.
 """
 
-from __future__ import annotations
-
 import enum
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from rollbook import protocol
 from rollbook.errors import Problem
-from rollbook_registry.discovery.subscriptions.subscribers_and_limits import subscription_limit_error
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
+from rollbook.model.identifiers import ServiceKey
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
+    Subscriber,
+    subscription_limit_error,
+)
 
 
 class Notice(enum.Enum):

@@ -6,17 +6,11 @@ changed in the meantime, they catch up after they have acknowledged the frame, s
 the time cannot starve its subscribers.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from rollbook_common.program.pacing import run_slice
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription
+from rollbook_common.program.pausable_computations import Steps
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription
 
 
 class LargeListQueue:

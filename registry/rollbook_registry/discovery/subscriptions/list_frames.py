@@ -8,21 +8,16 @@ registry process and ``n`` increases with every change to any service. The diges
 copy and request the full list if the copy is wrong.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Callable
+from typing import Any, Final, Protocol
 
 from rollbook import protocol
+from rollbook.model import Instance
 from rollbook.model.digest import format_digest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.model.services import Service
-    from rollbook_registry.naming.state.durable_records import SubscriberSettings
+from rollbook.model.identifiers import InstanceKey, ServiceKey
+from rollbook_common.program.pausable_computations import Steps
+from rollbook_registry.naming.model.services import Service
+from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
 NO_VERSION: Final = -1
 """The version of a subscriber that has no list yet and therefore needs a full one."""

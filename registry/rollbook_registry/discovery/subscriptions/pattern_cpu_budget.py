@@ -6,16 +6,12 @@ started it returns. Only when the budget runs out does the job pause, and it the
 iterations, taking turns with the other paused jobs.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.patterns import Pattern
-    from rollbook_common.program.pausable_computations import Steps
+from rollbook.patterns import Pattern
+from rollbook_common.program.pausable_computations import Steps
 
 WORK_PER_ITERATION: Final = 10_000
 """The budget of one iteration. A unit is a comparison with a short pattern, which takes about 1 microsecond.

@@ -5,37 +5,29 @@ there is room again. `pattern_cpu_budget` spreads the matching over several even
 a lot of it, so services and subscribers can come and go at every ``yield`` in this module.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Mapping
 
-from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, finish_steps, sort_in_steps
+from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
+from rollbook.patterns import Pattern
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, Steps, finish_steps, sort_in_steps
 from rollbook_common.program.wording import format_count
-from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice
+from rollbook_registry.discovery.subscriptions.access_changes import RestrictedSubscribers
+from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice, NoticeQueue
 from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import (
     SUBSCRIPTION_COST,
+    PatternWork,
     estimate_match_cost,
 )
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
     NO_LIST,
     KnownList,
+    Subscriber,
     subscription_limit_error,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from rollbook.errors import Problem
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.patterns import Pattern
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.discovery.subscriptions.access_changes import RestrictedSubscribers
-    from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
-    from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
-    from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
-    from rollbook_registry.naming.model.services import Service
+from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
+from rollbook_registry.naming.model.services import Service
 
 
 class PatternSubscriptions:

@@ -8,15 +8,11 @@ The cost is estimated from the number and size of the pushes. Measuring it would
 which cost as much as the pushes, and a stalled process would make a small service look expensive.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
 
 EXPENSIVE_ROUND_SECONDS: Final = 0.02
 """Minimum cost of a round that causes a pause: about 250 Nacos gRPC clients or 1,300 sessions."""

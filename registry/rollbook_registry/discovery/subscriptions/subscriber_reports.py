@@ -1,23 +1,18 @@
 """Reports on which clients subscribe to a service and whether they are up to date."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from rollbook.model.identifiers import ServiceKey  # msgspec needs this at runtime
 from rollbook_common.api.caller_shares import CallerShare, sort_caller_shares
 from rollbook_common.api.split_callers import FULL_SUPPORT, UNKNOWN_SUPPORT, SplitCaller
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
-    from rollbook_registry.naming.model.services import Service
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
+from rollbook_registry.naming.model.services import Service
 
 _UDP_SAMPLE: Final = 3
 """The maximum number of instances to check for UDP subscriptions. Each check scans all subscriptions."""

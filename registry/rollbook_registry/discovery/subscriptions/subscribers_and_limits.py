@@ -1,28 +1,20 @@
 """Subscribers, the limits on their subscriptions and patterns, and the state of each subscription."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
 
 import msgspec
 
 from rollbook import protocol
 from rollbook.errors import Problem, over_limit
+from rollbook.model.identifiers import ServiceKey
+from rollbook.patterns import Pattern
+from rollbook_common.api.caller_shares import CallerShare
 from rollbook_common.api.split_callers import FULL_SUPPORT
-from rollbook_common.program.pausable_computations import split_into_steps
-from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList
-from rollbook_registry.naming.model.service_filter import any_service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.patterns import Pattern
-    from rollbook_common.api.caller_shares import CallerShare
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.discovery.subscriptions.list_frames import ListEncoding
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
+from rollbook_common.program.pausable_computations import Steps, split_into_steps
+from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList, ListEncoding
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
 
 
 class KnownList(NamedTuple):

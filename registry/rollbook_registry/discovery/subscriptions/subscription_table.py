@@ -4,21 +4,18 @@ A subscriber has at most one subscription per service, whether it has subscribed
 both. Callers check the subscriber's limits and permissions before they start one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice
-from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.subscriptions.delivery import ListDelivery
-    from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import KnownList, Subscriber
+from rollbook.model.identifiers import ServiceKey
+from rollbook_registry.discovery.subscriptions.delivery import ListDelivery
+from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice, NoticeQueue
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
+    KnownList,
+    Subscriber,
+    Subscription,
+    Topic,
+)
 
 
 class SubscriptionTable:

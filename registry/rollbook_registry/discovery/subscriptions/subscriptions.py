@@ -4,13 +4,13 @@
 of them: subscribing by name, removing a subscriber, and reacting to the catalog's events.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.discovery.subscriptions.access_changes import RestrictedSubscribers
 from rollbook_registry.discovery.subscriptions.delivery import ListDelivery
 from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
@@ -18,24 +18,21 @@ from rollbook_registry.discovery.subscriptions.list_frames import ListFrames
 from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
 from rollbook_registry.discovery.subscriptions.pattern_subscriptions import PatternSubscriptions
 from rollbook_registry.discovery.subscriptions.push_rounds import PushRounds
-from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReporter
+from rollbook_registry.discovery.subscriptions.subscriber_reports import (
+    ClientSubscription,
+    SubscriberReporter,
+)
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
     KnownList,
+    Subscriber,
+    Subscription,
     subscription_limit_error,
 )
 from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
 from rollbook_registry.discovery.subscriptions.version_barriers import BarrierHold, VersionBarriers
-from rollbook_registry.naming.state.durable_records import DEFAULT_SUBSCRIBER_SETTINGS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber, Subscription
-    from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
-    from rollbook_registry.naming.model.services import Service
-    from rollbook_registry.naming.state.durable_records import SubscriberSettings
+from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model.services import Service
+from rollbook_registry.naming.state.durable_records import DEFAULT_SUBSCRIBER_SETTINGS, SubscriberSettings
 
 PROXY_DELAY: Final = 4.0
 """Seconds that a barrier allows for a change to reach the proxies behind the operator's EndpointSlices.

@@ -13,21 +13,15 @@ request can create a subscription, and only for its own source address. Each ack
 one push, and an unresponsive client receives only a limited number of retries.
 """
 
-from __future__ import annotations
-
 import ipaddress
+from collections.abc import Callable, Collection, Hashable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from rollbook.errors import bad_value, over_limit
-from rollbook_registry.naming.model.service_filter import any_service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Hashable, Iterator
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
+from rollbook.model.identifiers import ServiceKey
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
 
 MAX_DATAGRAM_BYTES: Final = 65_507
 """Maximum UDP payload: 65,535 bytes minus the IPv4 and UDP headers."""

@@ -3,17 +3,12 @@
 A draining sidecar uses a barrier to learn when all callers have seen that its pod is out of service.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Mapping
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.patterns import Pattern
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
+from rollbook.model.identifiers import ServiceKey
+from rollbook.patterns import Pattern
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 
 
 class BarrierHold:

@@ -4,24 +4,19 @@ A service is failing if its pods are, if it has lost its healthy instances, or i
 other than a scale to zero. Unlike an outage, a failure does not depend on subscribers, and it is not stored.
 """
 
-from __future__ import annotations
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
+from rollbook.model.identifiers import ServiceKey
 from rollbook.phrases import gettext_noop
 from rollbook_common.api.failures import CANNOT_START, CRASHED, Failure
 from rollbook_common.api.timeline import SUSPECT_SECONDS
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.discovery.outage_detection import is_available
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.incidents.core.reports import Call, FailingWorkload, WorkloadReport
 from rollbook_registry.incidents.core.workloads import MAX_LISTED_PODS, list_main_services
 from rollbook_registry.naming.reports.client_health import is_failure
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.incidents.core.reports import Call, FailingWorkload, WorkloadReport
 
 _POD_REASONS: Final = {
     CRASHED: gettext_noop("its pods are crashing"),

@@ -5,18 +5,13 @@ operator's session has the table, and the other replicas query it. Nothing is st
 repeats its reports on each new connection.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol
 
 import msgspec
 
+from rollbook.protocol import PodHealth
 from rollbook_registry.configs.core.listener_reports import PodHealthReport
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rollbook.protocol import PodHealth
 
 MAX_SILENCE: Final = 15.0
 """Seconds without a message from the operator after which its reports no longer prove anything."""

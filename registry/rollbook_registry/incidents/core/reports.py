@@ -3,8 +3,6 @@
 Replicas of different versions exchange these types, so a new field needs a default.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

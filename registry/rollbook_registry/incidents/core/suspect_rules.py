@@ -4,21 +4,22 @@ A change is *cleared* once a container of the service has started with it and be
 read only at startup, so a change that is known to be *untested* remains a suspect however old it is.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
-from rollbook_common.api.timeline import CONFIG, RESTARTED, ROLLOUT_UNDONE, SUSPECT_SECONDS, EarlierVersion
+from rollbook_common.api.timeline import (
+    CONFIG,
+    RESTARTED,
+    ROLLOUT_UNDONE,
+    SUSPECT_SECONDS,
+    EarlierVersion,
+    Suspect,
+)
 from rollbook_common.rollouts.change import Precedent, find_precedent
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-
-    from rollbook_common.api.timeline import Suspect
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.incidents.core.reports import WorkloadEvent
+from rollbook_registry.configs.core.records import ConfigRecord
+from rollbook_registry.incidents.core.reports import WorkloadEvent
 
 MAX_SUSPECTS: Final = 100
 MAX_VERSIONS: Final = 100

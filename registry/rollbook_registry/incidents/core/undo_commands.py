@@ -4,16 +4,12 @@ By default, kubectl goes back by one revision. That revision may have failed too
 the bad one. Pods do not carry the number of their revision, so the command looks it up.
 """
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook_common.api.failures import FailingPod
-    from rollbook_registry.incidents.core.reports import WorkloadEvent
+from rollbook_common.api.failures import FailingPod
+from rollbook_registry.incidents.core.reports import WorkloadEvent
 
 _REVISION_NUMBERS: Final = {
     "deployment": ("replicaset", r"{.metadata.annotations.deployment\.kubernetes\.io/revision}"),

@@ -4,16 +4,16 @@ A Nacos application that crashes during startup never registers, so its pod belo
 workload provides the connection, because it remembers the services that its other pods have registered.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Final
 
 import msgspec
 
 from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
+from rollbook.protocol import PodDetails, PodHealth, PodProblem
 from rollbook_common.api.failures import CRASHED, UNKNOWN_MANAGER, FailingPod
 from rollbook_common.api.timeline import (
     PODS_FAILING,
@@ -22,6 +22,7 @@ from rollbook_common.api.timeline import (
     ROLLED_OUT,
     ROLLOUT_UNDONE,
 )
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.incidents.core.reports import (
     FailingWorkload,
     WorkloadEvent,
@@ -29,13 +30,7 @@ from rollbook_registry.incidents.core.reports import (
     WorkloadReport,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
-
-    from rollbook.protocol import PodDetails, PodHealth, PodProblem
-    from rollbook_common.program.pausable_computations import Steps
-
-    _Pods = list[tuple[PodHealth, PodDetails]]
+type _Pods = list[tuple[PodHealth, PodDetails]]
 
 MAX_EVENTS: Final = 1000
 MAX_EMPTY_WORKLOADS: Final = 1000

@@ -4,25 +4,19 @@ A shared lease would not work, because only one replica writes a lease at a time
 the same address can reach different replicas simultaneously.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook.errors import Problem
+from rollbook.model import Entry, EntryRef
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
+from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
+from rollbook_registry.naming.model.fencing import EndedPods
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.naming.model.merge import group_key
-
-if TYPE_CHECKING:
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
-    from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
-    from rollbook_registry.naming.model.fencing import EndedPods
-    from rollbook_registry.naming.quotas import QuotaChecks
-    from rollbook_registry.naming.state.ended_leases import EndedLeases
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.quotas import QuotaChecks
+from rollbook_registry.naming.state.ended_leases import EndedLeases
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
 class HttpInstanceCommands:

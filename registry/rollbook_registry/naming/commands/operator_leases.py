@@ -4,25 +4,19 @@ Each operator has an epoch, and writes from an older epoch are rejected. An earl
 until its successor has sent its complete state.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 from rollbook.errors import Problem
+from rollbook.model import Entry, EntryRef
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE, read_operator_cluster
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import NO_REFS, Lease, LeaseKind, LeaseWrite
 from rollbook_registry.naming.model.merge import group_key, is_refused_by_operator
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.state.durable_records import DurableRecords
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.state.durable_records import DurableRecords
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
 class OperatorCommands:

@@ -3,21 +3,15 @@
 ``replication/core/quorum_and_lost_replicas.py`` decides when to run them.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
 from rollbook_registry.naming.model.events import Event, EventReason, LeaseChanged
 from rollbook_registry.naming.model.leases import Lease, LeaseKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
 class OrphanCommands:

@@ -1,22 +1,16 @@
 """Commands that remove the instances of terminating and fenced pods, which ``fencing.py`` then keeps out."""
 
-from __future__ import annotations
+from collections.abc import Iterable
 
-from typing import TYPE_CHECKING
-
+from rollbook.protocol import GonePod
 from rollbook_registry.naming.model.events import Event, EventReason, PodsEnded
+from rollbook_registry.naming.model.fencing import EndedPods
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import PodRecord
 from rollbook_registry.naming.model.merge import GroupKey, is_pod_group
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.protocol import GonePod
-    from rollbook_registry.naming.model.fencing import EndedPods
-    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
 class PodRemovalCommands:

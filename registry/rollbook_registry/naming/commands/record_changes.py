@@ -1,12 +1,14 @@
 """Applies committed changes to durable records, such as persistent instances, overrides, and settings."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import msgspec
 
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, Lease, LeaseEntry, LeaseKind
 from rollbook_registry.naming.model.metadata_size import settings_size
 from rollbook_registry.naming.model.record_kinds import (
@@ -18,20 +20,12 @@ from rollbook_registry.naming.model.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
+from rollbook_registry.naming.state.durable_records import DurableRecords
 from rollbook_registry.naming.state.effective_overrides import list_counterpart_groups
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import EntryRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import PersistentInstance, ServiceSettings
-    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
-    from rollbook_registry.naming.state.durable_records import DurableRecords
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.instance_lists import InstanceLists
-    from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.instance_lists import InstanceLists
+from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
 class RecordCommands:

@@ -4,10 +4,8 @@ Such an entry cannot conflict with another entry and needs no merging. The resul
 of the general code in ``state/``, and tests compare the two.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+from rollbook.model import Entry, EntryRef, Instance
+from rollbook.model.identifiers import LeaseId
 from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE
 from rollbook_registry.naming.model.events import (
     EntryEvent,
@@ -28,18 +26,14 @@ from rollbook_registry.naming.model.leases import (
 from rollbook_registry.naming.model.merge import ListedInstance, group_key, make_instance
 from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.model.overrides import apply_override
+from rollbook_registry.naming.model.services import ServiceIndex
+from rollbook_registry.naming.state.durable_records import DurableRecords
 from rollbook_registry.naming.state.effective_overrides import find_override
-
-if TYPE_CHECKING:
-    from rollbook.model import Entry, EntryRef, Instance
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.model.services import ServiceIndex
-    from rollbook_registry.naming.state.durable_records import DurableRecords
-    from rollbook_registry.naming.state.ended_leases import EndedLeases
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.instance_lists import InstanceLists
-    from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.state.ended_leases import EndedLeases
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.instance_lists import InstanceLists
+from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
 class SingleEntryCommands:

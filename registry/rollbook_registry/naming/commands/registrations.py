@@ -3,31 +3,26 @@
 The commands that only plain HTTP clients use are in ``http_instances.py``.
 """
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, NamedTuple, cast
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple, cast
 
 from rollbook.errors import Problem
+from rollbook.model import Entry, EntryRef
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.commands.operator_leases import OperatorCommands
+from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
 from rollbook_registry.naming.model.events import Event, EventReason, LeaseChanged
+from rollbook_registry.naming.model.fencing import EndedPods
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import NO_REFS, Lease, LeaseEntry, LeaseKind, Registration
 from rollbook_registry.naming.model.merge import group_key
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.commands.operator_leases import OperatorCommands
-    from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
-    from rollbook_registry.naming.model.fencing import EndedPods
-    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
-    from rollbook_registry.naming.quotas import Demand, QuotaChecks
-    from rollbook_registry.naming.state.ended_leases import EndedLeases
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.lease_table import LeaseTable
-    from rollbook_registry.naming.state.pending_writes import PendingWrites
+from rollbook_registry.naming.quotas import Demand, QuotaChecks
+from rollbook_registry.naming.state.ended_leases import EndedLeases
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.state.pending_writes import PendingWrites
 
 
 class AttachedLease(NamedTuple):

@@ -3,14 +3,18 @@
 When two replicas claim the same lease, ``write_conflicts.py`` decides which one keeps it.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
+from rollbook.model import EntryRef
+from rollbook_registry.naming.commands.operator_leases import OperatorCommands
+from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
+from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
 from rollbook_registry.naming.model.events import Event, EventReason, LeaseChanged, LeaseWritten
+from rollbook_registry.naming.model.fencing import EndedPods
 from rollbook_registry.naming.model.leases import (
     YIELDED,
     EntryRecord,
@@ -22,19 +26,10 @@ from rollbook_registry.naming.model.leases import (
 )
 from rollbook_registry.naming.model.write_conflicts import deregistration_wins, end_wins, write_wins
 from rollbook_registry.naming.state.ended_leases import EndedLease, EndedLeases
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import EntryRef
-    from rollbook_registry.naming.commands.operator_leases import OperatorCommands
-    from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
-    from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
-    from rollbook_registry.naming.model.fencing import EndedPods
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.lease_table import LeaseTable
-    from rollbook_registry.naming.state.pending_writes import PendingWrites
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.state.pending_writes import PendingWrites
 
 DEREGISTRATION_GRACE: Final = 2.0
 """Seconds after a deregistration during which other replicas' writes cannot bring the instance back."""

@@ -1,25 +1,19 @@
 """Commands that restore leases from a snapshot or from a peer's copy of the catalog after a restart."""
 
-from __future__ import annotations
+from collections.abc import Iterable
 
-from typing import TYPE_CHECKING
-
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.commands.operator_leases import OperatorCommands
+from rollbook_registry.naming.commands.pod_removal import PodRemovalCommands
+from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
 from rollbook_registry.naming.model.events import Event, EventReason, LeaseChanged
+from rollbook_registry.naming.model.fencing import EndedPods
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import EntryRecord, Lease, LeaseKind, LeaseWrite, PodRecord
 from rollbook_registry.naming.model.write_conflicts import saved_write_wins
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.commands.operator_leases import OperatorCommands
-    from rollbook_registry.naming.commands.pod_removal import PodRemovalCommands
-    from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
-    from rollbook_registry.naming.model.fencing import EndedPods
-    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.lease_table import LeaseTable
-    from rollbook_registry.naming.state.pending_writes import PendingWrites
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.state.pending_writes import PendingWrites
 
 
 class RestoreCommands:

@@ -3,21 +3,15 @@
 Otherwise, a restarted process would be registered twice until its previous lease expired.
 """
 
-from __future__ import annotations
+from collections.abc import Iterable, Iterator
 
-from typing import TYPE_CHECKING
-
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.leases import Lease, LeaseEntry
 from rollbook_registry.naming.model.merge import GroupKey, group_key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.model.leases import Lease, LeaseEntry
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.lease_table import LeaseTable
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
 class SupersededEntries:

@@ -8,18 +8,13 @@ Each record is a line with a key and a value, both in JSON, which escapes the se
 selects a buffer, which usually holds only a few kilobytes, so searching for a key is fast.
 """
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 
 import msgspec
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from rollbook_common.program.pausable_computations import Steps
-
+from rollbook_common.program.pausable_computations import Steps
 
 RECORDS_PER_BUFFER: Final = 64
 BATCH_SIZE: Final = 128

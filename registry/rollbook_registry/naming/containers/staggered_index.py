@@ -5,8 +5,6 @@ Several dictionaries gain one key for each instance, so a single registration wo
 spreads those pauses over several event loop iterations.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP

@@ -5,8 +5,6 @@ See Varghese and Lauck, "Hashed and Hierarchical Timing Wheels" (1987). This imp
 in a dictionary instead of a hierarchy of wheels.
 """
 
-from __future__ import annotations
-
 import math
 
 from rollbook_registry.naming.containers.staggered_index import make_staggered_index

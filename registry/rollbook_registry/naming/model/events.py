@@ -4,8 +4,6 @@ The catalog never calls other components directly. It queues these events, and t
 subscriptions, expiry, replication, snapshots, logs, and metrics after each command.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import ClassVar
 

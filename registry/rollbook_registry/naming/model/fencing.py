@@ -5,17 +5,13 @@ heartbeats for pods in either state. A pod only ever moves from terminating to f
 only after 24 hours, so replicas can merge these records in any order.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 import xxhash
 
 from rollbook.errors import Problem
 from rollbook_registry.naming.model.leases import PodRecord
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 FENCE_TTL: Final = 24 * 3600.0
 """Seconds to remember a pod. This must exceed the lifetime of any token issued to it."""

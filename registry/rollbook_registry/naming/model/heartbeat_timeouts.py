@@ -1,7 +1,5 @@
 """How long an entry can go without a heartbeat before it is marked unhealthy and before it is removed."""
 
-from __future__ import annotations
-
 import dataclasses
 from functools import lru_cache
 from typing import Final

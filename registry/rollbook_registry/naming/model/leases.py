@@ -8,12 +8,11 @@ Health check results for persistent instances are entries of an internal lease, 
 merging, snapshots, and replication handle them like other entries.
 """
 
-from __future__ import annotations
-
 import sys
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -22,9 +21,6 @@ from rollbook.model.identifiers import LeaseId, format_url_host
 from rollbook_common.kubernetes.pod_report_format import is_pod_report
 from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.model.registrants import get_registrant_pod, is_unverified
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 HTTP_LEASE_PREFIX: Final = "http/"
 CHECKER_LEASE_PREFIX: Final = "checker/"

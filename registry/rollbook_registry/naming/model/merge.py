@@ -28,26 +28,20 @@ depend on the order in which their entries arrive, so all replicas compute the s
 - Entries from a lost replica are used only if no other publisher reports the same endpoint.
 """
 
-from __future__ import annotations
-
+from collections.abc import Collection, Iterator
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 import xxhash
 
 from rollbook.model import EntryRef, Instance
 from rollbook.model.digest import format_digest
-from rollbook.model.identifiers import InstanceKey, ServiceKey, format_instance_key
+from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey, format_instance_key
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, READY_AT_KEY
 from rollbook_registry.naming.model.leases import LeaseEntry, LeaseKind
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from rollbook.model.identifiers import LeaseId
 
 ListingKey = tuple[ServiceKey, InstanceKey]
 

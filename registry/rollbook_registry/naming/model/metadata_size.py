@@ -1,12 +1,9 @@
 """How much the metadata of instances, overrides, and services counts toward the metadata quotas."""
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from rollbook.model.records import ServiceSettings
-    from rollbook_registry.naming.model.record_kinds import Override
+from rollbook.model.records import ServiceSettings
+from rollbook_registry.naming.model.record_kinds import Override
 
 METADATA_PAIR_BYTES: Final = 128
 """Memory overhead of a metadata pair, in addition to its key and value."""

@@ -9,15 +9,10 @@ other. The following rules keep an overload from preserving the instances of dea
 - No timeout is paused for more than `MAX_PAUSE` in total.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from rollbook_registry.naming.model.leases import LeaseKind
-
-if TYPE_CHECKING:
-    from rollbook_registry.naming.model.leases import Lease
+from rollbook_registry.naming.model.leases import Lease, LeaseKind
 
 RETRY_DELAY: Final = 5.0
 """Seconds that an overload lasts after a client was turned away. The SDKs wait up to this long to retry."""

@@ -4,18 +4,11 @@ An override is stored independently of any lease, so it survives a new registrat
 ``naming/state/effective_overrides.py`` explains which override applies to an instance.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgspec
 
-from rollbook.model import EntryRef
-
-if TYPE_CHECKING:
-    from rollbook.model import Entry, Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import Override
+from rollbook.model import Entry, EntryRef, Instance
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import Override
 
 
 def instance_ref(service: ServiceKey, instance: Instance) -> EntryRef:

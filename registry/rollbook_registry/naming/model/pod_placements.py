@@ -1,15 +1,11 @@
 """Tracks the workload and the zone of each pod that the operator reports."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from rollbook.model import Entry
 from rollbook_common.kubernetes.pod_report_format import STATE_KEY, WORKLOAD_KEY, ZONE_KEY, ReportedState
-
-if TYPE_CHECKING:
-    from rollbook.model import Entry
 
 
 class Placement(NamedTuple):

@@ -9,14 +9,15 @@ only for registrations that are older than its report. A newer registration may 
 same address.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Collection
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
+from rollbook.model import Instance
+from rollbook.model.identifiers import LeaseId
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.kubernetes.pod_report_format import (
     CREATED_KEY,
@@ -30,12 +31,6 @@ from rollbook_common.kubernetes.pod_report_format import (
 )
 from rollbook_registry.naming.model.leases import LeaseEntry
 from rollbook_registry.naming.model.pod_placements import PodPlacements
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import LeaseId
 
 _MAX_SERVERS_LENGTH: Final = 500
 _STOPPING_STATES: Final = {ReportedState.DRAINING, ReportedState.STOPPED}

@@ -1,15 +1,11 @@
 """A service's private instances, which are sent only to callers on the same machine."""
 
-from __future__ import annotations
+from collections.abc import Iterator
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook_registry.naming.model.shared_networks import Machine
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
+from rollbook_registry.naming.model.shared_networks import Machine
 
 
 class PrivateInstance(NamedTuple):

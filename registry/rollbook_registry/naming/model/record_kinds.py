@@ -1,14 +1,13 @@
 """The durable records of service discovery: persistent instances, overrides, settings, and namespaces."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model import Entry, EntryRef, check_entry, check_metadata, check_weight, identifiers
 from rollbook.model.balancing_settings import check_balancing
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.limits import check_fraction, check_length
 from rollbook.model.proxy_settings import check_proxy_settings
 from rollbook.model.records import (
@@ -28,9 +27,6 @@ from rollbook_registry.storage.core.record_kind import (
     UnreadableReason,
     UnreadableRecordError,
 )
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
 
 MAX_QUOTA: Final = 2**53
 

@@ -12,8 +12,6 @@ A registrant has one of the following forms, or is empty if the client is unknow
   an entry can come from an application behind a proxy, but it can also come from anyone else.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 POD_PREFIX: Final = "pod:"

@@ -1,7 +1,5 @@
 """The filter that limits lists, counts, and subscriptions to the services that a client can read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rollbook.model.identifiers import ServiceKey

@@ -5,12 +5,11 @@ not have to scan the instances. Once a service has had a subscriber, it also kee
 which subscribers receive deltas instead of full lists.
 """
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 import xxhash
@@ -22,10 +21,6 @@ from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.nacos_client.copy_marks import has_leftover_edit
 from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.model.private_instances import PrivateInstance, PrivateInstances
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
-
 
 MAX_LOGGED_CHANGES: Final = 128
 """Length of each service's change log. A subscriber that is further behind receives the full list."""

@@ -9,21 +9,16 @@ Replicas therefore agree on every list even while a rolling update changes ``--s
 setting takes effect when a gRPC client reconnects, or with an HTTP client's next heartbeat.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem, bad_value
+from rollbook.model import Entry
 from rollbook.model.identifiers import check_namespace, unmap_ipv4
 from rollbook_common.nacos_client.copy_marks import MARK_KEYS
 from rollbook_registry.naming.model.registrants import get_registrant_address, get_registrant_pod
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import Entry
 
 _CONTAINER_NETWORKS: Final = tuple(
     ipaddress.IPv4Network(f"{prefix}.0/24")

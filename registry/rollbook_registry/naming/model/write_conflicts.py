@@ -9,8 +9,6 @@ heartbeats alone can make replicas take over a lease repeatedly, so a higher ter
 For the same reason, a deregistration identifies the registration that it removed, and applies in every term.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from rollbook_registry.naming.model.leases import EntryRecord, Lease, LeaseEntry, LeaseKind, LeaseWrite

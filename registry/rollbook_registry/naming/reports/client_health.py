@@ -7,24 +7,17 @@ The catalog provides the current state. The event history adds what happened bet
 crash from which the application has already recovered.
 """
 
-from __future__ import annotations
-
 import dataclasses
+from collections.abc import Iterable, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from rollbook.model.identifiers import LeaseId, parse_instance_key
+from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey, parse_instance_key
+from rollbook_common.program.pausable_computations import Steps
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
-from rollbook_registry.naming.model.merge import group_key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.merge import GroupKey, ListedInstance
-    from rollbook_registry.naming.reports.event_history import EventHistory, PastEvent
+from rollbook_registry.naming.model.merge import GroupKey, ListedInstance, group_key
+from rollbook_registry.naming.reports.event_history import EventHistory, PastEvent
 
 _FAILURES: Final = frozenset(
     {

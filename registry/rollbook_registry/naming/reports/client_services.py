@@ -5,25 +5,18 @@ has no connections at all. Such a client is matched with the instances at its ad
 that were registered from its address, as in Docker.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping
+from typing import Final
 
-from rollbook_registry.naming.model.merge import group_key
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.program.pausable_computations import Steps
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.merge import GroupKey, group_key
 from rollbook_registry.naming.model.registrants import get_registrant_address
-from rollbook_registry.naming.reports.client_health import find_own_groups, list_instances
+from rollbook_registry.naming.reports.client_health import ClientOrigin, find_own_groups, list_instances
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.merge import GroupKey
-    from rollbook_registry.naming.reports.client_health import ClientOrigin
-
-    RemoteRegistrations = Mapping[str, list[GroupKey]]
+type RemoteRegistrations = Mapping[str, list[GroupKey]]
 
 MAX_SERVICES: Final = 100
 """An address with more services than this is a gateway, and says nothing about a client."""

@@ -1,18 +1,13 @@
 """Detects drift: pods whose behavior contradicts their state in Kubernetes."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.phrases import gettext_noop
 from rollbook_common.api.responses import DriftingPod
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_registry.naming.catalog import Catalog
 
 
 class DriftKind(StrEnum):

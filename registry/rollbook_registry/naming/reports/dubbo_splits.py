@@ -1,21 +1,17 @@
 """Finds the reasons why Dubbo consumers may not divide their calls as a service's traffic split specifies."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.protect_threshold import eligible
 from rollbook.model.traffic_split import divide_traffic
 from rollbook_common.api.split_callers import DubboService, DubboSplitReport
 from rollbook_common.nacos.split_weights import is_dubbo_provider
+from rollbook_common.program.pausable_computations import Steps
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.service_filter import ServiceFilter
 from rollbook_registry.naming.reports.memberships import Selection
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 _DEFAULT_WARM_UP: Final = 600.0
 

@@ -4,13 +4,12 @@ A change and its author reach a replica separately, and in either order: the cha
 lease's owner, and the author in a `ChangeNotice` from the replica that served the request.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
 from itertools import takewhile
 from operator import indexOf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -20,11 +19,7 @@ from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.program.pausable_computations import Steps, sort_in_steps
 from rollbook_registry.naming.containers.packed_log import BATCH_SIZE, PackedLog
 from rollbook_registry.naming.model.events import EventReason
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from rollbook_registry.naming.model.services import ServiceIndex
+from rollbook_registry.naming.model.services import ServiceIndex
 
 MAX_EVENTS_PER_SERVICE: Final = 200
 MAX_RECENT_EVENTS: Final = 500

@@ -4,18 +4,19 @@ Explanations rerun the rules in ``merge.py`` on demand, so the catalog does not 
 each decision.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 import xxhash
 
+from rollbook.model import EntryRef, Instance
 from rollbook.model.digest import format_digest
 from rollbook.phrases import Phrase
 from rollbook_common.api.private_instances import UNIDENTIFIED_MACHINE_REASON
 from rollbook_common.api.responses import EntryExplanation, InstanceExplanation, OverrideExplanation
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_common.nacos_client.copy_marks import get_origin
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.leases import CHECK_FAILURE_KEY, LeaseEntry
 from rollbook_registry.naming.model.merge import (
     MergeDecision,
@@ -29,12 +30,6 @@ from rollbook_registry.naming.model.pod_report_rules import PodRule
 from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS, PastEvent
 from rollbook_registry.naming.reports.record_creators import describe_override_creator
 from rollbook_registry.naming.state.pod_instances import find_pod_rule
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import EntryRef, Instance
-    from rollbook_registry.naming.catalog import Catalog
 
 _UNHEALTHY_AT_ORIGIN: Final = Phrase("the registry that it was imported from reports it as unhealthy")
 

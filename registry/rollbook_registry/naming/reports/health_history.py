@@ -6,23 +6,17 @@ end of its minute and at the "dip", the lowest point to which the healthy count 
 keeps even a brief failure visible.
 """
 
-from __future__ import annotations
-
 import functools
 from array import array
+from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.model.identifiers import ServiceKey
-from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, finish_steps
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, Steps, finish_steps
 from rollbook_registry.naming.containers.packed_log import PackedLog
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
-    from rollbook_registry.naming.model.services import Service, ServiceIndex
+from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model.services import Service, ServiceIndex
 
 MINUTES: Final = 60
 MAX_REMOVED_SERVICES: Final = 5000

@@ -4,28 +4,22 @@ One process is often an instance of several services. Dubbo, for example, regist
 application and once for each interface, and consumers keep calling it until all of them are disabled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
+from collections.abc import Iterable
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem, bad_value
+from rollbook.model import EntryRef, Instance
 from rollbook.model.identifiers import NO_PORT, check_ip, format_url_host, parse_instance_key
+from rollbook.model.records import Override
 from rollbook_common.api.memberships import Membership, Memberships
+from rollbook_common.program.pausable_computations import Steps
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.merge import ListedInstance
 from rollbook_registry.naming.model.overrides import instance_ref
+from rollbook_registry.naming.model.service_filter import ServiceFilter
 from rollbook_registry.naming.state.pod_ownership import get_overridden_pod
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import EntryRef, Instance
-    from rollbook.model.records import Override
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.merge import ListedInstance
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 
 @dataclasses.dataclass

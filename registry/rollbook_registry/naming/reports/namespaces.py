@@ -1,18 +1,11 @@
 """Determines which Rollbook namespaces exist, so that all APIs and the console agree."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE
-from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
 from rollbook_registry.naming.model.services import NamespaceUsage
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 
 def find_namespaces(

@@ -4,9 +4,7 @@ Records name their creator in ``made_by``, such as ``administrator:ops/admin`` o
 registry uses this to keep Nacos clients from changing records that an administrator or the operator created.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
@@ -19,9 +17,7 @@ from rollbook.model.records import (
 )
 from rollbook.phrases import Phrase
 from rollbook_registry.naming.model.record_kinds import Namespace
-
-if TYPE_CHECKING:
-    from rollbook_registry.naming.state.durable_records import DurableRecords
+from rollbook_registry.naming.state.durable_records import DurableRecords
 
 log = structlog.get_logger("rollbook.registry")
 

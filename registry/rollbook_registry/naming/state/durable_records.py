@@ -4,15 +4,16 @@ Any code can read these records, but only the catalog modifies them, and only af
 the change.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from rollbook.model import EntryRef
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS, ProxySettings
+from rollbook.model.records import Override, ServiceSettings
 from rollbook_registry.naming.model.metadata_size import override_size
 from rollbook_registry.naming.model.record_kinds import (
     NAMESPACES,
@@ -21,12 +22,7 @@ from rollbook_registry.naming.model.record_kinds import (
     SERVICE_SETTINGS,
 )
 from rollbook_registry.naming.state.pod_ownership import get_overridden_pod
-
-if TYPE_CHECKING:
-    from rollbook.model import EntryRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import Override, ServiceSettings
-    from rollbook_registry.storage.core.record_kind import RecordKind
+from rollbook_registry.storage.core.record_kind import RecordKind
 
 
 class SubscriberSettings(NamedTuple):

@@ -31,23 +31,15 @@ pod is gone. Overrides that were created through the Nacos API also expire, as d
 ``api/nacos/http/instance_overrides.py``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgspec
 
-from rollbook.model.records import NACOS_OVERRIDE_REASON
-from rollbook_registry.naming.model.merge import ListedInstance, group_key
+from rollbook.model import EntryRef
+from rollbook.model.records import NACOS_OVERRIDE_REASON, Override
+from rollbook_registry.naming.model.merge import GroupKey, ListedInstance, ListedInstances, group_key
 from rollbook_registry.naming.model.overrides import apply_override, instance_ref
+from rollbook_registry.naming.state.durable_records import DurableRecords
+from rollbook_registry.naming.state.entry_groups import EntryGroups
 from rollbook_registry.naming.state.pod_ownership import find_current_pod, get_overridden_pod, select_override
-
-if TYPE_CHECKING:
-    from rollbook.model import EntryRef
-    from rollbook.model.records import Override
-    from rollbook_registry.naming.model.merge import GroupKey, ListedInstances
-    from rollbook_registry.naming.state.durable_records import DurableRecords
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
 
 
 def find_override(groups: EntryGroups, records: DurableRecords, ref: EntryRef) -> Override | None:

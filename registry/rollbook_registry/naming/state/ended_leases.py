@@ -3,21 +3,16 @@
 A lease that is created again continues from its last term.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
+from rollbook.model.identifiers import LeaseId
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.naming.containers.packed_log import BATCH_SIZE, PackedLog
 from rollbook_registry.naming.model.events import EventReason
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_common.program.pausable_computations import Steps
 
 ENDED_LEASE_TTL: Final = 600.0
 """Seconds to remember an ended lease, so that late heartbeats for it can be recognized."""

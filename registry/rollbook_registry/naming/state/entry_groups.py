@@ -1,12 +1,13 @@
 """The index of entry groups, each of which holds the entries for one pod or endpoint."""
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
 
 import msgspec
 
+from rollbook.model import Entry, EntryRef, Instance
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE, get_reported_pod
 from rollbook_registry.naming.containers.staggered_index import make_staggered_index
 from rollbook_registry.naming.model.leases import LeaseEntry
@@ -20,13 +21,7 @@ from rollbook_registry.naming.model.merge import (
 )
 from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.model.pod_report_rules import NacosPodIndex
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from rollbook.model import Entry, EntryRef, Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.naming.model.services import ServiceTotals
+from rollbook_registry.naming.model.services import ServiceTotals
 
 DEPARTURE_MEMORY: Final = 120.0
 """Seconds for which a pod's drain still waits for the subscribers of a service that the pod has left."""

@@ -1,24 +1,20 @@
 """The operations that add, change, and remove the entries of leases."""
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from rollbook.model import Entry, EntryRef
+from rollbook.model.identifiers import LeaseId
 from rollbook.protocol import describe_closed_port
 from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE
 from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason, PodReported
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings, silence_limits
 from rollbook_registry.naming.model.leases import EntryInterner, EntryRecord, Lease, LeaseEntry
 from rollbook_registry.naming.model.merge import has_settled_readiness
-
-if TYPE_CHECKING:
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.model.shared_networks import SharedNetworks
-    from rollbook_registry.naming.state.ended_leases import EndedLeases
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.pending_writes import PendingWrites
+from rollbook_registry.naming.model.shared_networks import SharedNetworks
+from rollbook_registry.naming.state.ended_leases import EndedLeases
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.pending_writes import PendingWrites
 
 _NOT_ENDED_REASONS: Final = {EventReason.HIDDEN, EventReason.RESTORED}
 """Removal reasons after which the instance may still exist, so its heartbeats are not rejected as late."""

@@ -1,30 +1,23 @@
 """Publishes merged instances to their services' instance lists, and removes services that stay empty."""
 
-from __future__ import annotations
+from collections.abc import Sequence
 
-from typing import TYPE_CHECKING
-
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey, ServiceKey
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.naming.model.events import Event, ServiceChanged, ServiceRemoved
-from rollbook_registry.naming.model.merge import merge_entries
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import LeaseEntry
+from rollbook_registry.naming.model.merge import GroupKey, ListedInstances, merge_entries
 from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.model.private_instances import PrivateInstance
 from rollbook_registry.naming.model.registrants import get_registrant_address
+from rollbook_registry.naming.model.services import ServiceIndex
 from rollbook_registry.naming.model.shared_networks import Machine
+from rollbook_registry.naming.state.durable_records import DurableRecords
 from rollbook_registry.naming.state.effective_overrides import apply_overrides
+from rollbook_registry.naming.state.entry_groups import EntryGroups
 from rollbook_registry.naming.state.pod_instances import follow_pod
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
-    from rollbook_registry.naming.model.leases import LeaseEntry
-    from rollbook_registry.naming.model.merge import GroupKey, ListedInstances
-    from rollbook_registry.naming.model.services import ServiceIndex
-    from rollbook_registry.naming.state.durable_records import DurableRecords
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
 
 
 class InstanceLists:

@@ -1,10 +1,9 @@
 """The index of leases, and the operations that start, take over, renew, and end a lease."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
 
 from rollbook.errors import Problem
+from rollbook.model.identifiers import LeaseId
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.model.events import (
     Event,
@@ -22,15 +21,10 @@ from rollbook_registry.naming.model.leases import (
     make_lease_write,
 )
 from rollbook_registry.naming.state.ended_leases import EndedLease, EndedLeases
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.state.entry_table import EntryTable
-    from rollbook_registry.naming.state.instance_lists import InstanceLists
-    from rollbook_registry.naming.state.pending_writes import PendingWrites
+from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_table import EntryTable
+from rollbook_registry.naming.state.instance_lists import InstanceLists
+from rollbook_registry.naming.state.pending_writes import PendingWrites
 
 
 class LeaseTable:

@@ -1,19 +1,13 @@
 """Collects a command's changes to this replica's leases into one write per lease for peers and snapshots."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
 from rollbook.model import EntryRef
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.model.events import Event, EventReason, LeaseWritten
 from rollbook_registry.naming.model.leases import Lease, make_entry_record, make_lease_write
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from rollbook.model.identifiers import LeaseId
 
 
 class PendingLeaseWrite(msgspec.Struct, gc=False, eq=False):

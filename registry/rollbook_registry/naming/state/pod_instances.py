@@ -5,12 +5,11 @@ the pod, the application's instance is a *duplicate*. It is hidden so that the p
 share of the traffic.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import msgspec
 
+from rollbook.model import EntryRef
 from rollbook.model.identifiers import NO_PORT, ServiceKey
 from rollbook.model.protect_threshold import eligible
 from rollbook_common.api.bridge_report import ORIGIN_KEY
@@ -23,12 +22,7 @@ from rollbook_registry.naming.model.merge import (
     separate_unverified,
 )
 from rollbook_registry.naming.model.pod_report_rules import NacosPod, PodRule
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model import EntryRef
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_groups import EntryGroups
 
 
 def follow_pod(

@@ -9,19 +9,12 @@ address. This rule uses only replicated state, so it does not depend on the orde
 about the pod and the override.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook.errors import Problem
-from rollbook.model.records import NO_POD
+from rollbook.model import EntryRef
+from rollbook.model.records import NO_POD, Override
+from rollbook_registry.naming.model.leases import LeaseEntry
 from rollbook_registry.naming.model.registrants import is_unverified
-
-if TYPE_CHECKING:
-    from rollbook.model import EntryRef
-    from rollbook.model.records import Override
-    from rollbook_registry.naming.model.leases import LeaseEntry
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_groups import EntryGroups
 
 
 def find_relayed_pod(groups: EntryGroups, ref: EntryRef) -> str:

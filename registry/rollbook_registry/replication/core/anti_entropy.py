@@ -9,15 +9,20 @@ Copies that are at the right position but have the wrong content are detected by
 :mod:`~rollbook_registry.replication.core.divergence_repair`.
 """
 
-from __future__ import annotations
-
 import dataclasses
-from typing import TYPE_CHECKING, Final
+import random
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Final
 
+from rollbook.model.identifiers import LeaseId
 from rollbook_common.program.pausable_computations import REMOVALS_PER_STEP
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.commands.replicated_writes import ReplicationResult
+from rollbook_registry.naming.model.leases import LeaseWrite
 from rollbook_registry.replication.core import full_sync
 from rollbook_registry.replication.core.full_sync import MAX_PARTS_AHEAD, FullTransfer
+from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
+from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
 from rollbook_registry.replication.core.messages import (
     MERGE_RULES_VERSION,
     PODS_ORIGIN,
@@ -27,19 +32,8 @@ from rollbook_registry.replication.core.messages import (
     ReplicaRank,
     StreamPosition,
 )
-from rollbook_registry.replication.core.outbox import ClusterEvent
+from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
 from rollbook_registry.replication.core.write_stream import ReplicationStream
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.leases import LeaseWrite
-    from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
-    from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
-    from rollbook_registry.replication.core.outbox import Outbox
 
 RECHECK_DELAY: Final = 2.0
 """Seconds to wait after a lease ends before checking whether another stream still contains it.

@@ -5,25 +5,20 @@ and its own subscribers have acknowledged the changes. Lost replicas are skipped
 reconnect to another replica and receive current instance lists there.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
+from rollbook.model.identifiers import ServiceKey
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.leases import PodRecord
+from rollbook_registry.replication.core.anti_entropy import AntiEntropy
+from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
 from rollbook_registry.replication.core.messages import BarrierReached, BarrierRequest
+from rollbook_registry.replication.core.outbox import Outbox
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.leases import PodRecord
-    from rollbook_registry.replication.core.anti_entropy import AntiEntropy
-    from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
-    from rollbook_registry.replication.core.outbox import Outbox
-
-    WaitForSubscribers = Callable[[Iterable[ServiceKey], Callable[[], None], float], Callable[[], int]]
+type WaitForSubscribers = Callable[[Iterable[ServiceKey], Callable[[], None], float], Callable[[], int]]
 
 PEER_BARRIER_TTL: Final = 60.0
 """Seconds to keep a peer's barrier. This equals the longest timeout that a client can request."""

@@ -14,32 +14,24 @@ versions of its own leases may exist on its disk and on each peer. The rank of a
 A replica writes no snapshot before it serves clients, because that would overwrite a more complete one.
 """
 
-from __future__ import annotations
-
-from collections.abc import Callable  # noqa: TC003
+from collections.abc import Callable, Mapping
 from enum import StrEnum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
-from rollbook_registry.replication.core.messages import PODS_ORIGIN, ReplicaRank, StreamPosition
-from rollbook_registry.replication.core.outbox import ClusterEvent
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
-    from rollbook_registry.replication.core.anti_entropy import AntiEntropy
-    from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
-    from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
-    from rollbook_registry.replication.core.messages import PullPart
-    from rollbook_registry.replication.core.outbox import Outbox
-    from rollbook_registry.replication.core.quorum_and_lost_replicas import OrphanedLeases
-    from rollbook_registry.replication.core.write_stream import ReplicationStream
-    from rollbook_registry.runtime.availability import OutOfService
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
+from rollbook_registry.replication.core.anti_entropy import AntiEntropy
+from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
+from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
+from rollbook_registry.replication.core.messages import PODS_ORIGIN, PullPart, ReplicaRank, StreamPosition
+from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
+from rollbook_registry.replication.core.quorum_and_lost_replicas import OrphanedLeases
+from rollbook_registry.replication.core.write_stream import ReplicationStream
+from rollbook_registry.runtime.availability import OutOfService
 
 
 class ReadinessReason(StrEnum):

@@ -13,20 +13,15 @@ clients to move as the earlier clients arrive, so that it does not overload the 
 a minimum pace, because some clients never arrive.
 """
 
-from __future__ import annotations
-
 import math
+import random
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Hashable, Iterable, Sequence
+from typing import Final
 
 from rollbook.backoff import compute_backoff
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Hashable, Iterable, Sequence
-
-    from rollbook_registry.replication.core.membership import Membership
-    from rollbook_registry.replication.core.messages import LoadReport
+from rollbook_registry.replication.core.messages import LoadReport
+lazy from rollbook_registry.replication.core.membership import Membership
 
 START_BELOW: Final = 1 / 2
 STOP_AT: Final = 2 / 3

@@ -5,10 +5,8 @@ peer. A peer may be down or may not recognize a query, so callers must use a tim
 results.
 """
 
-from __future__ import annotations
-
 import dataclasses
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import msgspec
 
@@ -21,6 +19,7 @@ from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport, PodHealthReport
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
 from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
 from rollbook_registry.replication.core.messages import (
     ClientAnswer,
     ClientRequest,
@@ -43,12 +42,7 @@ from rollbook_registry.replication.core.messages import (
     UsageAnswer,
     UsageRequest,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
-    from rollbook_registry.replication.core.outbox import Outbox
+from rollbook_registry.replication.core.outbox import Outbox
 
 Question = (
     ConfigClientsRequest

@@ -1,16 +1,12 @@
 """Encodes lease records for digests, so that replicas of all versions compute the same digest."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final
 
 import msgspec
 
 from rollbook.model import Entry
 from rollbook_registry.naming.model.leases import EntryRecord, LeaseWrite
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
 
 DIGESTED_FIELDS: Final[dict[type[msgspec.Struct], str]] = {
     Entry: "service ip port namespace group cluster weight enabled metadata instance_id owner ready probed "

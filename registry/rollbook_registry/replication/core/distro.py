@@ -6,21 +6,30 @@ all other messages to the component responsible for them. See ``docs/development
 design.
 """
 
-from __future__ import annotations
+import random
+from collections.abc import Callable, Iterable
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
 from rollbook_registry.replication.core.anti_entropy import AntiEntropy
 from rollbook_registry.replication.core.barriers import ReplicaBarriers
-from rollbook_registry.replication.core.bootstrap import Bootstrap, Readiness, ReadinessReason
+from rollbook_registry.replication.core.bootstrap import (
+    Bootstrap,
+    Readiness,
+    ReadinessReason,
+    SavedReplicaState,
+)
 from rollbook_registry.replication.core.client_queries import ClientQueries
 from rollbook_registry.replication.core.divergence_repair import ContentComparison
 from rollbook_registry.replication.core.heartbeat_forwarding import HeartbeatForwarder
-from rollbook_registry.replication.core.membership import Membership
+from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
+from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
 from rollbook_registry.replication.core.messages import (
     MERGE_RULES_VERSION,
     PROTOCOL_VERSION,
+    AnyPeerMessage,
     BarrierReached,
     BarrierRequest,
     ClientAnswer,
@@ -34,6 +43,7 @@ from rollbook_registry.replication.core.messages import (
     Hello,
     LeaseChanges,
     Leaving,
+    LoadReport,
     NacosClientsAnswer,
     NacosClientsRequest,
     NotifierAnswer,
@@ -63,17 +73,6 @@ from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
 from rollbook_registry.replication.core.quorum_and_lost_replicas import OrphanedLeases
 from rollbook_registry.replication.core.store_lag import StoreLag
 from rollbook_registry.runtime.availability import OutOfService
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterable
-
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
-    from rollbook_registry.replication.core.bootstrap import SavedReplicaState
-    from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
-    from rollbook_registry.replication.core.membership import ReplicaPeer
-    from rollbook_registry.replication.core.messages import AnyPeerMessage, LoadReport
 
 DIGESTS_PER_TICK: Final = 500
 """Number of changed lists whose digests are precomputed per tick. Keeps each tick to a few milliseconds."""

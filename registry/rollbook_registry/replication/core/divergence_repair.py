@@ -13,18 +13,13 @@ The digest of a set of leases is the XOR of the xxh64 hashes of its records, so 
 incrementally.
 """
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.replication.core.anti_entropy import AntiEntropy
+from rollbook_registry.replication.core.membership import ReplicaPeer
 from rollbook_registry.replication.core.messages import ContentDigest, StreamDigest
-from rollbook_registry.replication.core.outbox import ClusterEvent
-
-if TYPE_CHECKING:
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.replication.core.anti_entropy import AntiEntropy
-    from rollbook_registry.replication.core.membership import ReplicaPeer
-    from rollbook_registry.replication.core.outbox import Outbox
+from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
 
 MAX_MISMATCH_ROUNDS: Final = 2
 

@@ -5,21 +5,16 @@ and the only memory that a slow peer ties up is a list of lease IDs and a few re
 the transfer reach the peer as regular changes.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 import msgspec
 
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
 from rollbook_registry.replication.core.messages import PODS_ORIGIN, PullPart
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
-    from rollbook_registry.replication.core.write_stream import LeaseCopy, ReplicationStream
+from rollbook_registry.replication.core.write_stream import LeaseCopy, ReplicationStream
 
 MAX_PARTS_AHEAD: Final = 4
 """Number of parts that a peer may request ahead, so that encoding and applying overlap."""

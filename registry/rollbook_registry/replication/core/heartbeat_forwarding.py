@@ -6,21 +6,14 @@ membership changes. Registrations are not forwarded. The replica that receives a
 lease and responds immediately.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook.errors import Problem
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.replication.core import membership
+from rollbook_registry.replication.core.membership import Membership
 from rollbook_registry.replication.core.messages import ForwardedHeartbeats, HttpHeartbeat
-from rollbook_registry.replication.core.outbox import ClusterEvent
-
-if TYPE_CHECKING:
-    from rollbook.model import EntryRef
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.replication.core.membership import Membership
-    from rollbook_registry.replication.core.outbox import Outbox
+from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
 
 
 class HeartbeatForwarder:

@@ -1,11 +1,6 @@
 """A hybrid clock that keeps timestamps from going backward when a client switches replicas."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
 
 
 class HybridClock:

@@ -1,7 +1,5 @@
 """The intervals and limits of the replication protocol."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from rollbook_common.api.encryption import NO_KEY

@@ -10,27 +10,21 @@ WebSocket close frame, as happens when a process dies. Any other lost peer is *s
 or partitioned, and it may still have clients.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import xxhash
 
+from rollbook.model import EntryRef
 from rollbook.model.identifiers import LeaseId
-from rollbook_registry.replication.core.messages import ReplicaRank
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook.model import EntryRef
-    from rollbook_registry.replication.core.messages import (
-        LoadReport,
-        PeerPing,
-        RefusalReason,
-        StoreReport,
-        StreamPosition,
-    )
+from rollbook_registry.replication.core.messages import (
+    LoadReport,
+    PeerPing,
+    RefusalReason,
+    ReplicaRank,
+    StoreReport,
+    StreamPosition,
+)
 
 
 class ReplicaPeer:

@@ -4,8 +4,6 @@ Messages are encoded as MessagePack, with the message type in the field ``t``. R
 and fields, so a new version can add both without breaking a rolling upgrade.
 """
 
-from __future__ import annotations
-
 import math
 from enum import IntEnum, StrEnum
 from typing import Final, NamedTuple
@@ -13,7 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from rollbook.errors import Problem, problem_from_validation
-from rollbook.model import EntryRef  # noqa: TC001  # msgspec reads annotations at run time
+from rollbook.model import EntryRef
 from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.model.unknown_fields import TolerantDecoder

@@ -1,16 +1,11 @@
 """Buffers the protocol's outgoing messages and events until the replicator sends and logs them."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from rollbook_registry.replication.core.messages import RelayedMessage, encode_peer_message
-
-if TYPE_CHECKING:
-    from rollbook_registry.replication.core.membership import Membership
-    from rollbook_registry.replication.core.messages import AnyPeerMessage
+from rollbook_registry.replication.core.membership import Membership
+from rollbook_registry.replication.core.messages import AnyPeerMessage, RelayedMessage, encode_peer_message
 
 MAX_PENDING_EVENTS: Final = 1000
 """Size of the event buffer. When it overflows, the oldest events are counted but not logged."""

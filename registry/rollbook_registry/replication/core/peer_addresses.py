@@ -1,14 +1,10 @@
 """Parses ``--peers``, which maps replica ordinals to addresses."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final, NamedTuple
 
 from rollbook.errors import bad_value
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 MAX_REPLICAS: Final = 15
 """The cluster is kept small because every change is sent to every other replica."""

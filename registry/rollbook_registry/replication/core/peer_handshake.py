@@ -9,19 +9,15 @@ have to present a different certificate and would be detected, so replicas do no
 the ``tls-server-end-point`` channel binding of RFC 5929.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook_common.files.text_encoding import read_text
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 NONCE_BYTES: Final = 32
 MIN_SECRET_BYTES: Final = 16

@@ -12,21 +12,16 @@ would otherwise hide their instances. It also rejects new sessions briefly, beca
 route the clients straight back to it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook_common.kubernetes.pod_report_format import READINESS_TTL
 from rollbook_common.program.pausable_computations import REMOVALS_PER_STEP
-from rollbook_registry.replication.core.outbox import ClusterEvent
-
-if TYPE_CHECKING:
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.replication.core.anti_entropy import AntiEntropy
-    from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
-    from rollbook_registry.replication.core.membership import Membership
-    from rollbook_registry.replication.core.outbox import Outbox
-    from rollbook_registry.replication.core.write_stream import ReplicationStream
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.replication.core.anti_entropy import AntiEntropy
+from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
+from rollbook_registry.replication.core.membership import Membership
+from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
+from rollbook_registry.replication.core.write_stream import ReplicationStream
 
 TIMEOUT_FACTOR_PER_REPLICA: Final = 3.0
 """Each silent replica adds this multiple of the normal timeout to the timeouts of plain HTTP clients.

@@ -5,16 +5,12 @@ ID alone is not enough, because the old store keeps it after a move. The locatio
 because separate etcd servers with the same settings have the same cluster ID.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from rollbook_registry.replication.core.messages import StoreReport
-    from rollbook_registry.storage.core.interface import StorePosition
+from rollbook_registry.replication.core.messages import StoreReport
+from rollbook_registry.storage.core.interface import StorePosition
 
 GRACE_PERIOD: Final = 10.0
 """Seconds for which a mismatch is tolerated, because running replicas notice a restore at different times."""

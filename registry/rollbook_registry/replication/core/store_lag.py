@@ -19,21 +19,16 @@ only if a peer has records. Otherwise, service discovery would stop along with e
 The requests and their answers travel in pings.
 """
 
-from __future__ import annotations
-
+import random
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from rollbook_registry.replication.core.membership import Membership
 from rollbook_registry.replication.core.messages import StoreReport
 from rollbook_registry.replication.core.store_comparison import StoreComparison
 from rollbook_registry.runtime.availability import Availability, OutOfService
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-
-    from rollbook_registry.replication.core.membership import Membership
-    from rollbook_registry.storage.core.interface import StorePosition
+from rollbook_registry.storage.core.interface import StorePosition
 
 ASK_AFTER: Final = 0.5
 """Seconds for which a lag is normal, because the replicas receive each commit at slightly different times."""

@@ -8,26 +8,20 @@ Live writes keep arriving during a full sync, so a part of the sync can be older
 applied. The stream remembers those writes and replays them on top of older parts.
 """
 
-from __future__ import annotations
-
 from collections import deque
+from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import xxhash
 
-from rollbook_registry.naming.model.leases import ABSENT
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.model.leases import ABSENT, EntryRecord, LeaseWrite
 from rollbook_registry.naming.model.metadata_size import METADATA_PAIR_BYTES
 from rollbook_registry.replication.core.digest_encoding import encode_for_digest
 from rollbook_registry.replication.core.messages import StreamDigest, StreamPosition
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook.model import EntryRef
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.model.leases import EntryRecord, LeaseWrite
 
 MAX_TUPLE_ENTRIES: Final = 8
 """Leases with up to this many entries store them in a tuple to save memory. Most leases have one entry."""

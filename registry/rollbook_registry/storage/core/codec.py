@@ -6,22 +6,21 @@ that cannot be decoded is reported and skipped. The optional ``format`` field of
 version, which defaults to 1.
 """
 
-from __future__ import annotations
-
 import functools
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args, get_origin
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple, get_args, get_origin
 
 import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_registry.storage.core.interface import KeyChange
-from rollbook_registry.storage.core.record_kind import RecordChange, UnreadableReason, UnreadableRecordError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_registry.storage.core.record_kind import RecordKind
+from rollbook_registry.storage.core.record_kind import (
+    RecordChange,
+    RecordKind,
+    UnreadableReason,
+    UnreadableRecordError,
+)
 
 RECORD_FORMAT: Final = 1
 """Increment this only if the previous version would misread a value. New fields with defaults are safe."""

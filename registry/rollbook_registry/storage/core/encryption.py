@@ -19,24 +19,19 @@ Nothing enforces the limit, which takes 16 months to reach at 100 new values per
 encryption key resets the count.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final
 
 import msgspec
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from rollbook.errors import Problem
 from rollbook_common.api.encryption import HISTORY_PENDING, NO_KEY, clean_key_line
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, decode_text
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEYS_FLAG: Final = "--encryption-keys-file"
 KEY_BYTES: Final = 32
@@ -81,9 +76,11 @@ class MissingKeyError(Problem):
     """Data is encrypted with a key that this process does not have."""
 
 
-class _Cipher(NamedTuple):
-    aes: AESGCM
-    nonce_key: bytes
+class _Cipher:
+    # Creating a named tuple or a dataclass would resolve the lazy import of cryptography, which uses 9 MiB.
+    def __init__(self, aes: AESGCM, nonce_key: bytes) -> None:
+        self.aes = aes
+        self.nonce_key = nonce_key
 
 
 def read_key_id(value: bytes) -> str:
@@ -176,8 +173,6 @@ def parse_keys_file(data: bytes) -> KeyRing:
 
 def parse_keys(text: str) -> KeyRing:
     """Parse the text of a keys file. Raises `ValueError` with a message that never contains a key."""
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415  # uses 9 MiB
-
     ciphers: dict[str, _Cipher | None] = {}
     # Concatenating files moves their byte order marks into the middle of the text.
     for number, full_line in enumerate(text.replace(BYTE_ORDER_MARK, "").splitlines(), 1):

@@ -7,23 +7,18 @@ The store passes every commit, from any replica, to a callback called the sink. 
 the in-memory state that the sink maintains, so reads keep working while the store is unavailable.
 """
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
 
 from rollbook.errors import Problem, bad_value
+from rollbook_common.api.installation import EtcdQuorum
 from rollbook_registry.storage.core.encryption import MAGIC, OVERHEAD
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
-
-    from rollbook_common.api.installation import EtcdQuorum
-    from rollbook_common.api.store_failures import EtcdSpace
+lazy from rollbook_common.api.store_failures import EtcdSpace
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -5,18 +5,14 @@ is only reliable if it is checked inside `RecordService.update_record`, which co
 was checked is still in the store. Configurations have their own preconditions, which use MD5 hashes.
 """
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final, NamedTuple
 
 import msgspec
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase, gettext_noop
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 IF_MATCH: Final = "If-Match"
 IF_NONE_MATCH: Final = "If-None-Match"

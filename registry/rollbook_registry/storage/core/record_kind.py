@@ -5,17 +5,12 @@ the layer that uses the records. Add the kind to :mod:`rollbook_registry.record_
 changes through `RecordService.listeners`. Storage, export, import, and replication need no further code.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 RecordChange = tuple[Any, Any]
 """A key and its new record (``None`` for a deletion), as an instance of the kind's ``change`` type."""

@@ -6,12 +6,11 @@ deduplicate transactions, so executing one twice could overwrite a change that a
 between. `EtcdCommitter` repeats the writes whose preconditions rule that out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
+from collections.abc import AsyncIterator, Callable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 import aiohttp
 import msgspec
@@ -19,12 +18,7 @@ import structlog
 
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.storage.etcd.core import json_codec
-from rollbook_registry.storage.etcd.core.connection_settings import EtcdTlsContext
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess, EtcdEndpoints
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess, EtcdEndpoints, EtcdTlsContext
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -12,26 +12,19 @@ writes replace the value that they expect, so at most one of two copies can succ
 second time. Any other write fails as uncertain, because a late copy could overwrite a newer value.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.program.waiting import wait_for_event
-from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, MAX_CHANGES, StoreOutcome
-from rollbook_registry.storage.etcd.client import EtcdError, NoLeaderError, WriteProgress
+from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, MAX_CHANGES, KeyChange, StoreOutcome
+from rollbook_registry.storage.etcd.client import EtcdClient, EtcdError, NoLeaderError, WriteProgress
 from rollbook_registry.storage.etcd.core import json_codec
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from rollbook_registry.storage.core.interface import KeyChange
-    from rollbook_registry.storage.etcd.client import EtcdClient
-    from rollbook_registry.storage.etcd.watcher import EtcdWatcher
+from rollbook_registry.storage.etcd.watcher import EtcdWatcher
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -20,20 +20,14 @@ blocks of deleted files. A member that crashes in the middle of a write can also
 (``wal/*.broken`` or ``snap/tmp*``), which ``rollbook-etcd`` deletes when the member's pod is next recreated.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.interface import StoreOutcome
-from rollbook_registry.storage.etcd.client import EtcdError
+from rollbook_registry.storage.etcd.client import EtcdClient, EtcdError
 from rollbook_registry.storage.etcd.maintenance_api import SURVEY_TIMEOUT, EtcdMaintenanceApi
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook_registry.storage.etcd.client import EtcdClient
 
 SHORT_LOG_LABEL: Final = "short write-ahead log"
 """The organizational unit in the certificate of a member whose log can be rolled over."""

@@ -5,17 +5,13 @@ implementation, one confirmation serves all readers that arrived before it was s
 wait for the next confirmation, because the one in flight could miss a recent commit.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -14,20 +14,15 @@ A sink that already has records must neither mix two revisions nor hold both. A 
 An empty sink is not serving yet, so the first load delivers the records as they arrive.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 from rollbook_common.program.pacing import Pacer
+from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.etcd.core.json_codec import decode_key_change
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook_registry.storage.core.interface import KeyChange
-    from rollbook_registry.storage.etcd.core.synced_records import SyncedRecords
-    from rollbook_registry.storage.etcd.local_copy import EtcdCopy
-    from rollbook_registry.storage.etcd.paging import RecordPages
+from rollbook_registry.storage.etcd.core.synced_records import SyncedRecords
+from rollbook_registry.storage.etcd.local_copy import EtcdCopy
+from rollbook_registry.storage.etcd.paging import RecordPages
 
 MAX_BUFFERED_BYTES: Final = 4 * 1024 * 1024
 """Limit on the differences that are held in memory before they are delivered."""

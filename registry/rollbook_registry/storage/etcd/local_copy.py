@@ -8,13 +8,13 @@ runs. The old file is removed first, so that the disk never has to hold two copi
 fit is abandoned before it fills the disk, because an incomplete copy is useless.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator, Callable, Sequence
+from pathlib import Path
+from typing import Final
 
 import structlog
 
@@ -33,10 +33,6 @@ from rollbook_registry.storage.disk_space import advise_on_space, measure_room
 from rollbook_registry.storage.etcd.client import EtcdError
 from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE, ORIGIN_KEY
 from rollbook_registry.storage.sqlite.store import SqliteStore
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Sequence
-    from pathlib import Path
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -1,30 +1,23 @@
 """The requests that report and reclaim etcd's space, check its quorum, and erase its history."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
 
 from rollbook_common.api.installation import EtcdQuorum
 from rollbook_registry.storage.core.interface import KeyChange, StoreOutcome
-from rollbook_registry.storage.etcd.client import EtcdError
+from rollbook_registry.storage.etcd.client import EtcdClient, EtcdError
 from rollbook_registry.storage.etcd.core import json_codec
 from rollbook_registry.storage.etcd.core.space_planner import (
     DEFRAGMENTATION_TIMEOUT,
     MemberSpace,
     SpaceSurvey,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rollbook_registry.storage.etcd.client import EtcdClient
-
 
 STATUS_PATH: Final = "/v3/maintenance/status"
 ALARM_PATH: Final = "/v3/maintenance/alarm"

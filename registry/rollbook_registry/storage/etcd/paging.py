@@ -5,18 +5,12 @@ megabyte. The page size therefore adapts to the records seen so far, and a respo
 large is abandoned and requested again with fewer records.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from typing import Final
 
 from rollbook_registry.storage.core.interface import StoreOutcome
-from rollbook_registry.storage.etcd.client import EtcdError, ResponseTooLargeError
+from rollbook_registry.storage.etcd.client import EtcdClient, EtcdError, ResponseTooLargeError
 from rollbook_registry.storage.etcd.core import json_codec
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from rollbook_registry.storage.etcd.client import EtcdClient
 
 PAGE_BYTES: Final = 1024 * 1024
 """Target size of the values in a page."""

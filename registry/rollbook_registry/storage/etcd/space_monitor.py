@@ -5,36 +5,30 @@ that uses an etcd cluster, so they require ``--etcd-maintenance``, which the cha
 bundled etcd. `space_planner` decides when they are due.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, NamedTuple
 
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_common.api.installation import EtcdQuorum
 from rollbook_common.api.store_failures import EtcdSpace
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
-from rollbook_registry.storage.core.interface import StoreExhaustedError, StoreOutcome
-from rollbook_registry.storage.etcd.client import EtcdError
+from rollbook_registry.storage.core.interface import KeyChange, StoreExhaustedError, StoreOutcome
+from rollbook_registry.storage.etcd.client import EtcdClient, EtcdError
 from rollbook_registry.storage.etcd.core.space_planner import (
     CLEANUP_SHARE,
     Compact,
     Defragment,
+    SpaceAction,
     SpacePlanner,
+    SpaceSurvey,
 )
 from rollbook_registry.storage.etcd.maintenance_api import EtcdMaintenanceApi
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from rollbook_common.api.installation import EtcdQuorum
-    from rollbook_registry.storage.core.interface import KeyChange
-    from rollbook_registry.storage.etcd.client import EtcdClient
-    from rollbook_registry.storage.etcd.core.space_planner import SpaceAction, SpaceSurvey
-    from rollbook_registry.storage.failure_recovery import StoreHealth
+from rollbook_registry.storage.failure_recovery import StoreHealth
 
 log = structlog.get_logger("rollbook.registry")
 

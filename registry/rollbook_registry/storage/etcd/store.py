@@ -10,18 +10,20 @@ A write that receives no response is never retried, for the reason given in `cli
 and the outcome ``uncertain`` or ``timeout``. If etcd did commit it, the watch still delivers it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
 import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
 from random import random
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_common.api.installation import EtcdQuorum
+from rollbook_common.api.store_failures import EtcdSpace
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
 from rollbook_registry.storage.core.encryption import STATE_KEY
@@ -38,25 +40,17 @@ from rollbook_registry.storage.core.interface import (
 from rollbook_registry.storage.etcd.client import EtcdClient, EtcdError, WriteProgress
 from rollbook_registry.storage.etcd.committer import EtcdCommitter
 from rollbook_registry.storage.etcd.core import json_codec
-from rollbook_registry.storage.etcd.core.connection_settings import EtcdEndpoints
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess, EtcdEndpoints
 from rollbook_registry.storage.etcd.linearizable_reads import ReadConfirmer
 from rollbook_registry.storage.etcd.loader import WatchCallbacks
 from rollbook_registry.storage.etcd.local_copy import EtcdCopy
 from rollbook_registry.storage.etcd.maintenance_api import PROBE_KEY
-from rollbook_registry.storage.etcd.space_monitor import NoSpaceError, SpaceMonitor
+from rollbook_registry.storage.etcd.space_monitor import NoSpaceError, SpaceMonitor, SpacePolicy
 from rollbook_registry.storage.etcd.watcher import COPY_WAIT, EtcdWatcher
 from rollbook_registry.storage.failure_recovery import StoreHealth
 from rollbook_registry.storage.generated_records import are_all_generated
 from rollbook_registry.storage.sqlite.store import check_records_moved
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from rollbook_common.api.installation import EtcdQuorum
-    from rollbook_common.api.store_failures import EtcdSpace
-    from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
-    from rollbook_registry.storage.etcd.space_monitor import SpacePolicy
+lazy from rollbook_registry.storage.etcd import history_eraser
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -289,8 +283,6 @@ class EtcdStore(RecordStore):
         await self.write_batch([KeyChange(key, new)], expect={key: revision})
 
     async def erase_history(self) -> str:
-        from rollbook_registry.storage.etcd import history_eraser  # noqa: PLC0415  # registries never need it
-
         if not self._maintained_urls:
             return history_eraser.MANUAL_STEPS
         return await history_eraser.erase_etcd_history(

@@ -13,14 +13,13 @@ If etcd comes back empty, the replica keeps serving its last known records, beca
 missing records as deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import heapq
 import itertools
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -30,11 +29,12 @@ from rollbook.backoff import compute_backoff
 from rollbook_common.program.pacing import Pacer, paced
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import stop_task
-from rollbook_registry.storage.core.interface import StoreOutcome
-from rollbook_registry.storage.etcd.client import EtcdError
+from rollbook_registry.storage.core.interface import KeyChange, StoreOutcome
+from rollbook_registry.storage.etcd.client import EtcdClient, EtcdError
 from rollbook_registry.storage.etcd.core import json_codec
 from rollbook_registry.storage.etcd.core.synced_records import SyncedRecords
-from rollbook_registry.storage.etcd.loader import RecordLoader
+from rollbook_registry.storage.etcd.loader import RecordLoader, WatchCallbacks
+from rollbook_registry.storage.etcd.local_copy import EtcdCopy
 from rollbook_registry.storage.etcd.paging import RecordPages
 from rollbook_registry.storage.generated_records import (
     ACCEPTED_LOSS_KEY,
@@ -43,14 +43,6 @@ from rollbook_registry.storage.generated_records import (
     is_generated,
 )
 from rollbook_registry.storage.unfinished_imports import IMPORT_MARKERS, REFILL_PREFIX
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook_registry.storage.core.interface import KeyChange
-    from rollbook_registry.storage.etcd.client import EtcdClient
-    from rollbook_registry.storage.etcd.loader import WatchCallbacks
-    from rollbook_registry.storage.etcd.local_copy import EtcdCopy
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -8,8 +8,6 @@ checksums serves as a digest of the whole database. When the file is reopened af
 whether it is unchanged, contains a transaction whose commit appeared to fail, or has been replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -17,7 +15,9 @@ import functools
 import os
 import sqlite3
 import weakref
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Generator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 import xxhash
@@ -31,12 +31,7 @@ from rollbook_registry.storage.core.interface import (
     StoreOutcome,
 )
 from rollbook_registry.storage.disk_space import advise_on_space, format_mib, measure_room
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Mapping, Sequence
-    from pathlib import Path
-
-    from rollbook_registry.storage.sqlite.snapshot import SqliteSnapshot
+from rollbook_registry.storage.sqlite.snapshot import SqliteSnapshot
 
 APPLICATION_ID: Final = 0x526C626B  # "Rlbk", stored in the SQLite file header
 SCHEMA_VERSION: Final = 1

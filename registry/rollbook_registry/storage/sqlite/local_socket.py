@@ -11,8 +11,6 @@ has lost its data. The registry therefore listens on a different socket, which r
 records that the registry has loaded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -20,7 +18,9 @@ import os
 import socket
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any, Final, Literal
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, Literal
 
 import msgspec
 import structlog
@@ -36,10 +36,6 @@ from rollbook_registry.storage.core.interface import (
     check_batch,
 )
 from rollbook_registry.storage.sqlite.store import SqliteStore
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
-    from pathlib import Path
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -5,14 +5,10 @@ saves the values that it replaces, provided that the reader has not passed their
 transaction, this also keeps a slow reader from making the write-ahead log grow.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
 from rollbook_registry.storage.core.interface import KeyChange
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
 
 MAX_SAVED_BYTES: Final = 32 * 1024 * 1024
 """Limit on the replaced values that one snapshot holds. Beyond it, the snapshot expires."""

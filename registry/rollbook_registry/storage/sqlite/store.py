@@ -12,14 +12,14 @@ The registry refuses to start if the file is corrupted or was written by a newer
 queueing and timeouts; `database` contains the code that runs in the thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
 from collections import deque
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 
@@ -43,10 +43,6 @@ from rollbook_registry.storage.sqlite.database import (
     WriteJob,
 )
 from rollbook_registry.storage.sqlite.snapshot import MAX_SAVED_BYTES, SqliteSnapshot
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-    from pathlib import Path
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -1,11 +1,11 @@
 """The ``rollbook-etcd`` command, which prepares the members and clients of the chart's etcd cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
+import ssl
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import aiohttp
 import click
@@ -23,13 +23,8 @@ from rollbook_common.settings.declarations import option_type
 from rollbook_registry.replication.core.peer_handshake import read_peer_secrets
 from rollbook_registry.storage.etcd.history_eraser import SHORT_LOG_LABEL
 from rollbook_registry.tools.etcd import certificate_authority, joining
+from rollbook_registry.tools.etcd.joining import EtcdMember, MemberAddress
 from rollbook_registry.tools.etcd.members import EtcdClusterClient, EtcdClusterError, search_domain
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Sequence
-
-    from rollbook_registry.tools.etcd.joining import EtcdMember, MemberAddress
 
 log = structlog.get_logger("rollbook.etcd")
 

@@ -8,14 +8,10 @@ Only the other members know whether a cluster already exists, so a new cluster i
 of any member is unknown.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 SNAPSHOT_COUNT: Final = 50
 

@@ -1,13 +1,13 @@
 """A client for querying and changing the membership of an etcd cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
 import errno
 import socket
-from typing import TYPE_CHECKING, Any, Final
+import ssl
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -15,10 +15,6 @@ import msgspec
 
 from rollbook.model.identifiers import format_url_host
 from rollbook_registry.tools.etcd.joining import EtcdMember, MemberAnswers
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import AsyncIterator, Sequence
 
 CLUSTER_REQUEST_TIMEOUT: Final = aiohttp.ClientTimeout(total=5.0)
 """Long enough to outlast a leader election, since membership changes need a quorum."""

@@ -1,13 +1,12 @@
 """Accepts a store for this installation, even though it is empty or has another installation's ID."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from rollbook.errors import Problem
 from rollbook_registry.backups.files import find_backup_evidence
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.generated_records import ACCEPTED_LOSS_KEY, are_all_generated
+from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.storage.store_identity import add_installations, find_mismatch, read_identity
 from rollbook_registry.storage.unfinished_imports import is_import_marker
 from rollbook_registry.tools.records.places import (
@@ -20,11 +19,6 @@ from rollbook_registry.tools.records.places import (
     open_records,
     resolve_place,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from rollbook_registry.storage.settings import StorageSettings
 
 
 async def accept_store(place: str, settings: StorageSettings, backup_dir: Path | None) -> str:

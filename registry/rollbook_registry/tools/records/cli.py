@@ -4,12 +4,11 @@ The command accesses the store directly instead of using the HTTP API, so it wor
 is running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
+from collections.abc import Callable, Coroutine, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -19,7 +18,12 @@ from rollbook.model.identifiers import MAX_PORT
 from rollbook_common.program import logs
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.command_group import CommandGroup
-from rollbook_common.settings.declarations import foreign_config_option, list_settings, option_type
+from rollbook_common.settings.declarations import (
+    SettingDefinition,
+    foreign_config_option,
+    list_settings,
+    option_type,
+)
 from rollbook_common.settings.password_input import read_password
 from rollbook_registry.auth.core.password_rules import check_new_password
 from rollbook_registry.auth.core.user_records import check_username
@@ -38,6 +42,7 @@ from rollbook_registry.tools.records.exporter import Exporter
 from rollbook_registry.tools.records.file_owner import keep_service_owner
 from rollbook_registry.tools.records.importer import Importer, is_filled, open_input
 from rollbook_registry.tools.records.move import Mover, check_copy_complete
+from rollbook_registry.tools.records.move_plan import Side
 from rollbook_registry.tools.records.password_reset import replace_password
 from rollbook_registry.tools.records.places import (
     ETCD_PLACE,
@@ -52,12 +57,7 @@ from rollbook_registry.tools.records.places import (
     resolve_place,
 )
 from rollbook_registry.tools.records.reencrypt import reencrypt_records
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping
-
-    from rollbook_common.settings.declarations import SettingDefinition
-    from rollbook_registry.tools.records.move_plan import Side
+lazy from rollbook_registry.backups.standalone import serve_schedule
 
 NO_PLACE: Final = "none"
 
@@ -229,8 +229,6 @@ def accept_store_(place: str, *, backup_dir: Path | None, **values: Any) -> None
 @_add_store_options
 def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) -> None:
     """Run the registry's backup schedule without a registry. The Helm chart uses this for replicas."""
-    from rollbook_registry.backups.standalone import serve_schedule  # noqa: PLC0415  # imports aiohttp
-
     logs.configure_logging("info", log_format)
     schedule = {name: values.pop(name) for name in _BACKUP_SETTINGS if name in values}
 

@@ -5,32 +5,26 @@ makes its plans from a digest of each value, and reads the values again when it 
 longer matches its digest has been changed by someone else, which fails the command.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook_common.program.progress import Progress
 from rollbook_registry.record_kinds import RECORD_CODEC
-from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.core.interface import KeyChange, RecordStore
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.tools.records.write_order import (
     Batcher,
     Boundary,
     Step,
+    VersionRecords,
     group_into_units,
     group_into_versions,
     order_history,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Mapping, Sequence
-
-    from rollbook_registry.storage.core.interface import RecordStore
-    from rollbook_registry.tools.records.write_order import VersionRecords
-
-    ReadValue = Callable[[str], Awaitable[bytes | None]]
+type ReadValue = Callable[[str], Awaitable[bytes | None]]
 
 CONCURRENT_READS: Final = 4
 

@@ -8,15 +8,14 @@ To make truncation detectable, the first line also contains ``"records":null``, 
 the number of records and the installation ID. Handwritten files can omit both.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re
 import sys
+from collections.abc import Iterator
 from functools import partial
 from itertools import chain
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
@@ -25,18 +24,19 @@ from rollbook.errors import Problem, bad_value
 from rollbook_common.api.encryption import NO_KEY
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, decode_chunks, explain_decoding_error
 from rollbook_common.program.wording import format_count
-from rollbook_registry.storage.core.encryption import NO_KEYS, RESERVED_KEYS, MissingKeyError, read_key_id
+from rollbook_registry.storage.core.encryption import (
+    NO_KEYS,
+    RESERVED_KEYS,
+    KeyRing,
+    MissingKeyError,
+    read_key_id,
+)
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange, measure_batch
 from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
 from rollbook_registry.storage.etcd.maintenance_api import PROBE_KEY
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
 from rollbook_registry.storage.store_identity import decode_identity
 from rollbook_registry.tools.records.record_validation import check_imported_record
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_registry.storage.core.encryption import KeyRing
 
 EXPORT_FORMAT: Final = 1
 """Increment this only if the previous version would misinterpret an export."""

@@ -6,15 +6,14 @@ records that an import rejects, so it cannot be imported by mistake.
 The first line of an error never names a record, because a backup schedule shows that line to any client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
 import errno
 import os
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from pathlib import Path
 
 import xxhash
 
@@ -31,11 +30,13 @@ from rollbook_registry.backups.inventory import (
     format_list,
 )
 from rollbook_registry.storage.core.encryption import NO_KEYS
+from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.core.record_kind import UnreadableReason
 from rollbook_registry.storage.encrypted_store import read_keys_file
 from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
 from rollbook_registry.storage.etcd.maintenance_api import PROBE_KEY
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
+from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.storage.store_identity import Evidence, StoreIdentity, decode_identity
 from rollbook_registry.storage.unfinished_imports import is_import_marker
 from rollbook_registry.tools.records.export_format import ExportEncoder, ExportReader
@@ -49,13 +50,6 @@ from rollbook_registry.tools.records.places import (
     open_place,
     resolve_place,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from rollbook_registry.storage.core.interface import KeyChange
-    from rollbook_registry.storage.settings import StorageSettings
 
 
 class _Checksum:

@@ -1,19 +1,15 @@
 """Gives the files that root has created in a registry's directories to the user that runs the registry."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
 
 from rollbook_registry.backups.rotation import LOCK_FILE as BACKUP_LOCK_FILE
 from rollbook_registry.storage.directory_lock import LOCK_FILE_NAME
 from rollbook_registry.storage.store_identity import EVIDENCE_FILE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
 _LOCK_FILES: Final = (LOCK_FILE_NAME, BACKUP_LOCK_FILE)
 _REGISTRY_FILES: Final = ("*.db", "*.db-wal", "*.db.*", "records-*.jsonl", EVIDENCE_FILE, *_LOCK_FILES)

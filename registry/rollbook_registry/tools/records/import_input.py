@@ -8,28 +8,23 @@ The spool consists of unnamed files, so neither secrets nor used space outlive t
 killed. Each file is released once its records have been taken, which makes room for the growing database.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io
 import tempfile
 import zlib
-from typing import IO, TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import IO, Final
 
 from rollbook.errors import Problem
 from rollbook_registry.backups.inventory import Inventory
+from rollbook_registry.storage.core.encryption import KeyRing
 from rollbook_registry.storage.disk_space import advise_on_space, format_mib, measure_room
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.storage.unfinished_imports import is_import_marker
 from rollbook_registry.tools.records.digests import make_changed_problem
 from rollbook_registry.tools.records.export_format import ExportReader
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-    from pathlib import Path
-
-    from rollbook_registry.storage.core.encryption import KeyRing
 
 MEMORY_BYTES: Final = 4 * 1024 * 1024
 """The size of the first part of the spool, which stays in memory so that small imports need no disk."""

@@ -1,16 +1,12 @@
 """Decides what an import changes, and rejects it if a record differs and overwriting was not requested."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 
 class ImportPlan(NamedTuple):

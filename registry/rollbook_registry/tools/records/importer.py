@@ -5,15 +5,14 @@ all times (see `write_order`), and a marker stays in the store until the last of
 `storage.unfinished_imports`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 import click
 import xxhash
@@ -28,6 +27,7 @@ from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, 
 from rollbook_registry.storage.encrypted_store import read_keys_file
 from rollbook_registry.storage.generated_records import are_all_generated
 from rollbook_registry.storage.move_state import remove_marker
+from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.storage.sqlite.local_socket import fetch_summary
 from rollbook_registry.storage.store_identity import add_installations, read_identity
 from rollbook_registry.storage.unfinished_imports import (
@@ -38,9 +38,9 @@ from rollbook_registry.storage.unfinished_imports import (
     is_import_marker,
 )
 from rollbook_registry.storage.wrong_store_guard import find_other_place
-from rollbook_registry.tools.records.digests import find_equivalent_keys, list_differing_keys
+from rollbook_registry.tools.records.digests import IndexedStore, find_equivalent_keys, list_differing_keys
 from rollbook_registry.tools.records.import_input import ImportInput
-from rollbook_registry.tools.records.import_plan import plan_import
+from rollbook_registry.tools.records.import_plan import ImportPlan, plan_import
 from rollbook_registry.tools.records.live_configs import drop_rollout_releases, find_kept_configs
 from rollbook_registry.tools.records.places import (
     CHECK_SETTINGS,
@@ -56,13 +56,6 @@ from rollbook_registry.tools.records.places import (
     resolve_place,
 )
 from rollbook_registry.tools.records.write_order import Step, name_unit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from rollbook_registry.storage.settings import StorageSettings
-    from rollbook_registry.tools.records.digests import IndexedStore
-    from rollbook_registry.tools.records.import_plan import ImportPlan
 
 
 def open_input(

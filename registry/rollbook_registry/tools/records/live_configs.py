@@ -5,24 +5,23 @@ content to all pods until the operator notices. Restoring a rollout's gray relea
 content may have been withdrawn as harmful, and no process would stop the release again.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from rollbook.model.configs import BETA, FORMAL
 from rollbook_common.rollouts.settings import SOURCE_PREFIX
-from rollbook_registry.configs.core.records import CONFIG_TEXTS, CONFIGS, ConfigChange, ConfigTextChange
+from rollbook_registry.configs.core.records import (
+    CONFIG_TEXTS,
+    CONFIGS,
+    ConfigChange,
+    ConfigRecord,
+    ConfigTextChange,
+)
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.move_state import digest_value
+from rollbook_registry.tools.records.digests import IndexedStore
+from rollbook_registry.tools.records.import_input import ImportInput
 from rollbook_registry.tools.records.write_order import name_unit
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.tools.records.digests import IndexedStore
-    from rollbook_registry.tools.records.import_input import ImportInput
 
 
 async def find_kept_configs(wanted: ImportInput, target: IndexedStore) -> set[str]:

@@ -7,18 +7,19 @@ renamed, and the records in etcd are exported before a conflict is resolved agai
 Plans are made from the digests of the records, and values are copied a batch at a time (see `digests`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import AtomicFile, sync_directory
 from rollbook_common.program.wording import format_count
-from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome
+from rollbook_registry.storage.core.encryption import KeyRing
+from rollbook_registry.storage.core.interface import KeyChange, RecordStore, StoreOpenError, StoreOutcome
 from rollbook_registry.storage.directory_lock import lock_directory
 from rollbook_registry.storage.disk_space import advise_on_space, format_mib, measure_room
 from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
@@ -51,6 +52,8 @@ from rollbook_registry.tools.records.export_format import ExportEncoder
 from rollbook_registry.tools.records.import_plan import ImportPlan
 from rollbook_registry.tools.records.move_plan import (
     Ancestry,
+    MovePlan,
+    Side,
     infer_ancestry,
     make_digests,
     make_pending_digests,
@@ -58,15 +61,7 @@ from rollbook_registry.tools.records.move_plan import (
     plan_move,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-    from contextlib import AbstractAsyncContextManager
-
-    from rollbook_registry.storage.core.encryption import KeyRing
-    from rollbook_registry.storage.core.interface import RecordStore
-    from rollbook_registry.tools.records.move_plan import MovePlan, Side
-
-    OpenedRecords = AbstractAsyncContextManager[IndexedStore]
+type OpenedRecords = AbstractAsyncContextManager[IndexedStore]
 
 
 class Mover(NamedTuple):

@@ -8,10 +8,9 @@ conflict, which only the user can resolve.
 All records in this module, including those in a plan, are represented by the digests of their values.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from collections.abc import Container, Mapping
+from typing import Final, Literal, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
@@ -20,9 +19,6 @@ from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.generated_records import are_all_generated, is_generated
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.tools.records.write_order import CONFIG_KINDS, name_unit
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
 
 Side = Literal["sqlite", "etcd"]
 

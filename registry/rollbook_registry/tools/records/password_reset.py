@@ -1,11 +1,8 @@
 """Replaces a user's password directly in the store, for an administrator who can no longer log in."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -14,9 +11,7 @@ from rollbook_registry.auth.core.password_rules import SALT_BYTES, SERIES_BYTES,
 from rollbook_registry.auth.core.user_records import USERS, UserChange
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
-
-if TYPE_CHECKING:
-    from rollbook_registry.tools.records.digests import IndexedStore
+from rollbook_registry.tools.records.digests import IndexedStore
 
 MAX_LISTED_USERS = 20
 MAX_UNAUDITED_RESETS = 100

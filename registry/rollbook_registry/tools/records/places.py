@@ -4,24 +4,31 @@ A running registry locks its SQLite database. In that case, commands go through 
 (see `storage.sqlite.local_socket`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
+from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
 from rollbook.errors import Problem
 from rollbook_common.api.encryption import NO_KEY
 from rollbook_registry.runtime.availability import OutOfService
-from rollbook_registry.storage.core.interface import KnownRecords, StoreOpenError, StoreOutcome, StoreState
+from rollbook_registry.storage.core.interface import (
+    KeyChange,
+    KnownRecords,
+    RecordStore,
+    StoreOpenError,
+    StoreOutcome,
+    StoreState,
+)
 from rollbook_registry.storage.directory_lock import LOCK_FILE_NAME
 from rollbook_registry.storage.encrypted_store import EncryptedStore, read_keys_file
 from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE, ORIGIN_KEY
 from rollbook_registry.storage.generated_records import IDENTITY_KEY, are_all_generated
 from rollbook_registry.storage.move_state import describe_etcd, digest_value, read_marker, summarize_database
+from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.storage.sqlite.local_socket import SocketStore, fetch_summary, store_socket_path
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE, SqliteStore
 from rollbook_registry.storage.store_factory import make_etcd_store_without_copy
@@ -34,12 +41,6 @@ from rollbook_registry.storage.store_identity import (
     read_identity,
 )
 from rollbook_registry.tools.records.digests import IndexedStore
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
-
-    from rollbook_registry.storage.core.interface import KeyChange, RecordStore
-    from rollbook_registry.storage.settings import StorageSettings
 
 ETCD_PLACE: Final = "etcd"
 

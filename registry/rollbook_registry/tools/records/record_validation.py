@@ -4,11 +4,10 @@ Import files can be written by hand, so this module translates msgspec's errors 
 corrections for misspelled fields. The errors never include the values of secret records.
 """
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 import msgspec
 
@@ -23,9 +22,6 @@ from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.core.record_kind import UnreadableReason
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _FIELD_FORMATS: Final = {
     "protect_threshold": "a number between 0 and 1",

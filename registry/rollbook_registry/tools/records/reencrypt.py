@@ -5,11 +5,11 @@ store remembers that its history is pending until the old values have been erase
 repeat the command. The command succeeds only after a fresh load has found nothing left to do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Final
 
 from rollbook.errors import Problem
 from rollbook_common.api.encryption import HISTORY_ERASED, HISTORY_MANUAL, HISTORY_PENDING, NO_KEY
@@ -22,14 +22,9 @@ from rollbook_registry.storage.core.interface import (
     measure_batch,
     split_into_batches,
 )
+from rollbook_registry.storage.encrypted_store import EncryptedStore
 from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from contextlib import AbstractAsyncContextManager
-
-    from rollbook_registry.storage.encrypted_store import EncryptedStore
 
 MAX_PASSES: Final = 10
 BATCH_SIZE: Final = 16

@@ -5,12 +5,11 @@ one commit if they fit. Otherwise, each version still switches from the old meta
 a single commit, and its history is written around that switch in an order that keeps it valid.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from rollbook_registry.configs.core.records import (
     CONFIG_HISTORY,
@@ -23,9 +22,6 @@ from rollbook_registry.configs.core.records import (
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import KeyChange, fits_in_batch, measure_batch
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 CONFIG_KINDS: Final = frozenset({CONFIGS.name, CONFIG_TEXTS.name, CONFIG_HISTORY.name})
 

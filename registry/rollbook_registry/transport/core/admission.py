@@ -12,15 +12,11 @@ The number of unfinished handshakes is limited too. Otherwise, the loop would lo
 slow clients, and the work of all the connections that it admitted meanwhile would arrive at the same time.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 ADMITTED_PER_TURN: Final = 2
 

@@ -4,16 +4,11 @@ Each kind of timeout has the same duration for all connections, so it can be tra
 start time. A check only visits the connections that are due, and no per-connection timers are needed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
-from typing import TYPE_CHECKING
+from collections.abc import Hashable, Iterator
 
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterator
-
-    from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
+from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
 
 
 class HttpPortKind(enum.StrEnum):

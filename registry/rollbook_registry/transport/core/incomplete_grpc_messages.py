@@ -4,16 +4,14 @@ Credentials are part of the message, so a client can send up to 10 MiB per call 
 Without these limits, anyone could exhaust the registry's memory by leaving many messages unfinished.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
-if TYPE_CHECKING:
-    from rollbook_common.grpc.framing import GrpcCall
+lazy from rollbook_common.grpc.framing import GrpcCall
 
-    class Sender(Protocol):
-        def refuse_message(self, call: GrpcCall, text: str) -> None: ...
+
+class Sender(Protocol):
+    def refuse_message(self, call: GrpcCall, text: str) -> None: ...
 
 
 MAX_BYTES: Final = 320 * 1024 * 1024

@@ -8,17 +8,13 @@ reliable. ``X-Real-IP`` and ``Forwarded`` are ignored, even as a fallback. A pro
 passes on whatever the client sent, and the registry cannot tell the difference.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
+from collections.abc import Iterable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from rollbook.errors import bad_value
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 FORWARDED_FOR: Final = "x-forwarded-for"
 

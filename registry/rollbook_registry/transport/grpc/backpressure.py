@@ -4,15 +4,11 @@ A client can start 1,000 calls at a time, and each can carry megabytes in either
 calls would punish a legitimate client, and serving them all at once would exhaust the registry's memory.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_common.grpc.framing import GrpcCall
+from rollbook_common.grpc.framing import GrpcCall
 
 MAX_UPLOAD_BYTES: Final = 8 * 1024 * 1024
 """Total size of the large requests that are received or handled at a time. One request is always admitted."""

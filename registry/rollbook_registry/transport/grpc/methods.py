@@ -3,13 +3,11 @@
 This module must not import the framing, which is loaded only when the first gRPC client connects.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
+    # Creating a named tuple would resolve a lazy import, and load HTTP/2 before a gRPC client connects.
     from rollbook_common.grpc.framing import GrpcCall
 
 

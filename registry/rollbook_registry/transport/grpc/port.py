@@ -4,32 +4,27 @@ The protocol libraries use several MiB of memory, and many registries never see 
 therefore imported only when the first client connects, which waits in the listen backlog in the meantime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib
+import socket
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
+from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
+from rollbook_registry.transport.grpc.methods import GrpcMethods
 from rollbook_registry.transport.http_ports import LISTEN_BACKLOG, serve_listeners
+from rollbook_registry.transport.settings import TransportSettings
 from rollbook_registry.transport.sockets import ACCEPT_RETRY_DELAY, open_listeners, wait_until_readable
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Callable, Sequence
-
-    from rollbook_registry.transport.connection_monitor import ConnectionMonitor
-    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
-    from rollbook_registry.transport.grpc.methods import GrpcMethods
-    from rollbook_registry.transport.settings import TransportSettings
-    from rollbook_registry.transport.tls import ServerCertificateFiles
+from rollbook_registry.transport.tls import ServerCertificateFiles
+lazy from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 log = structlog.get_logger("rollbook.connections")
 
@@ -106,8 +101,6 @@ class GrpcPort:
         if self._make_connection is None:
             for name in self._modules:
                 await _load_module(name)
-            from rollbook_registry.transport.grpc.connection import GrpcServerConnection  # noqa: PLC0415
-
             self._make_connection = partial(GrpcServerConnection, self, self._monitor)
         return self._make_connection
 

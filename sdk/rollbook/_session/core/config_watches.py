@@ -1,18 +1,10 @@
 """The configurations that a client watches, and the sidecar's reports on their delivery."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook import events, protocol
-from rollbook._session.core.outbox import PendingConfig
+from rollbook._session.core.outbox import Outbox, PendingConfig
 from rollbook.config_view import ConfigView
 from rollbook.errors import Problem, problem_from_details
-from rollbook.model.config_versions import ConfigRef
-
-if TYPE_CHECKING:
-    from rollbook._session.core.outbox import Outbox
-    from rollbook.model.config_versions import ConfigVersion
+from rollbook.model.config_versions import ConfigRef, ConfigVersion
 
 
 class ConfigWatches:

@@ -1,16 +1,13 @@
 """The output of a session: messages to send, events to deliver, and requests that await a response."""
 
-from __future__ import annotations
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from rollbook.events import Event
-    from rollbook.model import EntryRef
-    from rollbook.model.config_versions import ConfigRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.patterns import Pattern
-    from rollbook.protocol import ClientFrame
+from rollbook.events import Event
+from rollbook.model import EntryRef
+from rollbook.model.config_versions import ConfigRef
+from rollbook.model.identifiers import ServiceKey
+from rollbook.patterns import Pattern
+from rollbook.protocol import ClientFrame
 
 
 class PendingRegister(NamedTuple):

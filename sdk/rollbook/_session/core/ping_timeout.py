@@ -1,13 +1,7 @@
 """Decides when a connection is dead: the registry has closed the session or has not responded to a ping."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook import protocol, timeouts
-
-if TYPE_CHECKING:
-    from rollbook._session.core.outbox import Outbox
+from rollbook._session.core.outbox import Outbox
 
 
 class Liveness:

@@ -3,17 +3,17 @@
 The operator reports the health and termination of each pod, and announces when it has registered all pods.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping
+from typing import Final
 
 from rollbook import protocol
-from rollbook._session.core.outbox import PendingClosePods, PendingFencePods, PendingRegister, PendingSynced
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from rollbook._session.core.outbox import Outbox
+from rollbook._session.core.outbox import (
+    Outbox,
+    PendingClosePods,
+    PendingFencePods,
+    PendingRegister,
+    PendingSynced,
+)
 
 _PODS_PER_STATUS: Final = 500
 

@@ -1,24 +1,18 @@
 """The entries that a client publishes, and the requests that register and deregister them in batches."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 import msgspec
 
 from rollbook import events, protocol
-from rollbook._session.core.outbox import PendingDeregister, PendingRegister
+from rollbook._session.core.outbox import Outbox, PendingDeregister, PendingRegister, PendingRequest
 from rollbook.errors import Problem
+from rollbook.model import Entry, EntryRef
 from rollbook.model.instances import check_entry_ref
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from rollbook._session.core.outbox import Outbox, PendingRequest
-    from rollbook.model import Entry, EntryRef
 
 REGISTER_BATCH_SIZE: Final = 500
 """Maximum entries per ``register`` message, so that one message cannot stall the registry's event loop."""

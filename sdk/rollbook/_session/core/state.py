@@ -12,9 +12,7 @@ After each call to the state or one of its parts, the caller must send the messa
 :meth:`SessionState.take_outgoing_frames` and handle the events from :meth:`SessionState.take_session_events`.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Mapping
 
 from rollbook import events, protocol, timeouts
 from rollbook._session.core.config_watches import ConfigWatches
@@ -34,12 +32,8 @@ from rollbook._session.core.pod_reports import PodReports
 from rollbook._session.core.registrations import Registrations
 from rollbook._session.core.subscribe_requests import ServiceSubscriptions
 from rollbook.errors import Problem, problem_from_details
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import LeaseId, ServiceKey
+from rollbook.model import Entry, EntryRef
+from rollbook.model.identifiers import LeaseId, ServiceKey
 
 
 class SessionState:

@@ -1,22 +1,14 @@
 """A client's subscriptions to services, by name and by pattern, and the instance lists that they deliver."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from rollbook import events, protocol
-from rollbook._session.core.outbox import PendingFollow, PendingSubscribe
-from rollbook.errors import problem_from_details
+from rollbook._session.core.outbox import Outbox, PendingFollow, PendingSubscribe
+from rollbook.errors import Problem, problem_from_details
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.limits import MAX_HELD_PER_FRAME
+from rollbook.patterns import Pattern
 from rollbook.service_view import RevisionMismatchError, ServiceView
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook._session.core.outbox import Outbox
-    from rollbook.errors import Problem
-    from rollbook.patterns import Pattern
 
 
 def _read_settings(view: ServiceView) -> tuple[object, ...]:

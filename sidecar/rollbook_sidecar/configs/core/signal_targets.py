@@ -11,13 +11,9 @@ cannot be protected. The same applies to an unrecognized wrapper that forwards t
 whose trap exits. A daemon that has left the container's process tree cannot be found at all.
 """
 
-from __future__ import annotations
-
 import signal
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 STARTUP_TIME: Final = 30.0
 """Seconds that a process has to install its handler before the reload is reported as failed."""

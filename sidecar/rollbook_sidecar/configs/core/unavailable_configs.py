@@ -5,17 +5,13 @@ or denies access. It is even kept if its configuration is deleted, because the a
 a restart. Only optional files are ever removed. Nothing is written until all required files are available.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from rollbook.configs import ConfigVersion
-    from rollbook.errors import Problem
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.configs.mount_options import ConfigFile
+from rollbook.configs import ConfigVersion
+from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
+from rollbook_common.configs.mount_options import ConfigFile
 
 
 class KnownConfig(NamedTuple):

@@ -5,14 +5,14 @@ response concatenates the cached records in a new order. Its question section is
 preserves the letter case.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import itertools
+import random
 import struct
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 import dns.exception
 import dns.message
@@ -20,16 +20,10 @@ import dns.name
 import dns.rdata
 from dns import flags, rcode, rdataclass, rdatatype
 
-from rollbook.model.traffic_split import divide_traffic, find_fallback
+from rollbook.model import Instance
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.traffic_split import Subset, SubsetShare, divide_traffic, find_fallback
 from rollbook_sidecar.dns.core import names
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Iterable, Sequence
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.traffic_split import Subset, SubsetShare
 
 TTL: Final = 1
 """Seconds for which any response can be cached. The linger time of a drain must be longer."""

@@ -1,7 +1,5 @@
 """Maps DNS names to services, and instances to the names that SRV records point to."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Final
 

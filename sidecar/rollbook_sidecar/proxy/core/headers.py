@@ -5,14 +5,10 @@ This guarantees that the next hop agrees on where the message ends, which preven
 9112, section 11.2). Hop-by-hop headers are removed (RFC 9110, section 7.6.1).
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from rollbook.errors import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 VIA_LINE: Final = b"Via: 1.1 rollbook\r\n"
 

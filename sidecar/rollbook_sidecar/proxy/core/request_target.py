@@ -9,20 +9,16 @@ Any other target is rejected. The proxy only connects to registered instances, n
 the request, so it cannot be used as an open proxy.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from rollbook.caches import bounded_cache
 from rollbook.errors import Problem, bad_value
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
 from rollbook_sidecar import settings_formats
 from rollbook_sidecar.discovery.service_hosts import parse_service_host
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
 
 SERVICE_HOST_FORMAT: Final = (
     "{service}.rollbook, optionally with .{group}.group and .{namespace}.ns before .rollbook"

@@ -7,15 +7,11 @@ An application that knows about the proxy can add the prefix itself, or redirect
 under ``/proxy/`` are left alone.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook_sidecar.proxy import PROXY_PATH_PREFIX
-
-if TYPE_CHECKING:
-    from rollbook_sidecar.proxy.core.request_target import RequestTarget
+from rollbook_sidecar.proxy.core.request_target import RequestTarget
 
 _URL_HEADER: Final = re.compile(
     r"^((?:content-)?location: |refresh: [0-9.]+ *[;,] *url *= *['\"]?)([^\r]*)", re.IGNORECASE | re.MULTILINE

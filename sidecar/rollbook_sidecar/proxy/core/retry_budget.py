@@ -3,8 +3,6 @@
 The design and the default fraction come from Finagle's ``RetryBudget``.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

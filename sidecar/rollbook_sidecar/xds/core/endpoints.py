@@ -5,39 +5,34 @@ overflows 32 bits. Clients also ignore endpoint weights and honor only locality 
 same weight are therefore grouped into one locality, whose weight is proportional to their total weight.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 
 from rollbook.balance.weights import compute_local_share
 from rollbook.errors import Problem, bad_value
-from rollbook.model import is_protected
+from rollbook.model import Instance, is_protected
 from rollbook.model.identifiers import (
     MAX_PORT,
     NO_PORT,
     PORT_NAME_KEY,
+    InstanceKey,
     match_ipv4_address,
     strip_zone,
 )
 from rollbook.model.traffic_split import (
     REMAINDER,
+    Subset,
+    SubsetShare,
     divide_instances,
     divide_traffic,
     exclude_idle_subsets,
     find_fallback,
 )
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook.model.traffic_split import Subset, SubsetShare
 
 PORT_KEYS: Final = (GRPC_PORT_KEY, "gRPC_port", "gRPC.port")
 """Metadata keys for the gRPC port, in order of precedence. grpc-spring sets the last two."""

@@ -5,19 +5,14 @@ these few messages are encoded and decoded by hand. The tests check the encoding
 from ``xds-protos``, which is only a development dependency.
 """
 
-from __future__ import annotations
-
 import functools
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import starmap
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from rollbook.balance.outlier_detection import Rules
 from rollbook_common.grpc.varints import encode_varint, read_varint
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from rollbook.balance.outlier_detection import Rules
-    from rollbook_sidecar.xds.core.endpoints import Locality
+from rollbook_sidecar.xds.core.endpoints import Locality
 
 _TYPE_PREFIX: Final = "type.googleapis.com/envoy."
 LISTENER_TYPE: Final = f"{_TYPE_PREFIX}config.listener.v3.Listener"

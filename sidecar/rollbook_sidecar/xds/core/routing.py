@@ -11,18 +11,13 @@ left the route is therefore served with the endpoints of the default cluster. As
 endpoints can be updated in any order without failing a call or sending one to a subset at 0%.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping, Sequence
+from typing import Final
 
+from rollbook_sidecar.xds.core.endpoints import Locality, SubsetEndpoints
 from rollbook_sidecar.xds.core.messages import encode_endpoints, encode_listener
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from rollbook_sidecar.xds.core.endpoints import Locality, SubsetEndpoints
 
 # A valid target contains no slash. Selectors are hashed because they can be long.
 _SUBSET_CLUSTER: Final = re.compile(r"(.*)/subset-[0-9a-f]{16}", re.DOTALL)

@@ -8,23 +8,16 @@ While a target's instances are unknown, its route names only the default cluster
 withheld. The actual route is then sent ahead of the endpoints, so that even the first call follows a split.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Mapping
+from typing import Final, Protocol
 
+from rollbook.balance.outlier_detection import Rules
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.grpc.framing import GrpcCall
 from rollbook_sidecar.xds.core import messages
-from rollbook_sidecar.xds.core.messages import CLUSTER_TYPE, ENDPOINTS_TYPE, LISTENER_TYPE
-from rollbook_sidecar.xds.core.routing import ClientRoute, find_target
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook.balance.outlier_detection import Rules
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.grpc.framing import GrpcCall
-    from rollbook_sidecar.xds.core.messages import DiscoveryRequest
-    from rollbook_sidecar.xds.core.routing import Routing
+from rollbook_sidecar.xds.core.messages import CLUSTER_TYPE, ENDPOINTS_TYPE, LISTENER_TYPE, DiscoveryRequest
+from rollbook_sidecar.xds.core.routing import ClientRoute, Routing, find_target
 
 _SPLIT_SUFFIX: Final = "-split"
 """Marks a version of the listeners that contains a split. A client reports its version when it reconnects."""

@@ -1,18 +1,14 @@
 """A TCP proxy in front of the API server, used to simulate outages."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
-from typing import TYPE_CHECKING, Any, Self
+from pathlib import Path
+from typing import Any, Self
 from urllib.parse import urlsplit
 
 import yaml
 from tests.support.network.ports import free_port
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class ApiServerProxy:

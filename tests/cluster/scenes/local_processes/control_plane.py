@@ -4,22 +4,23 @@ The test plays the role of the kubelet, so it can drive pods through any sequenc
 talks to a real API server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime as dt
 import sys
 import threading
 import time
+from collections.abc import Callable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Self
+from pathlib import Path
+from typing import Any, Self
 
 import aiohttp
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
 from tests.support.timeouts import LONG_TIMEOUT
 
 from rollbook.client import Client
+from rollbook.model import Instance
 from rollbook_common.kubernetes.kubernetes_api import (
     APPLY_PATCH,
     MERGE_PATCH,
@@ -27,12 +28,6 @@ from rollbook_common.kubernetes.kubernetes_api import (
     KubeApi,
     KubeError,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from rollbook.model import Instance
 
 LEASE_NAMESPACE = "rollbook-plane"
 """The Kubernetes namespace in which these operators keep their Lease."""

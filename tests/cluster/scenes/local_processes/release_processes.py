@@ -1,20 +1,15 @@
 """Runs the operator and webhook as local processes with the chart's service accounts and arguments."""
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import yaml
 from tests.support.programs.processes import LoggedProcess
 
+from scenes.local_processes.rights_recorder import Recorder
 from scenes.release import SHARED
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from scenes.local_processes.rights_recorder import Recorder
 
 MODULES = {"operator": "rollbook_operator.cli", "webhook": "rollbook_operator.webhook.cli"}
 

@@ -1,21 +1,17 @@
 """An API server proxy that records the RBAC permission that each request requires."""
 
-from __future__ import annotations
-
 import base64
 import collections
 import contextlib
 import re
 import ssl
-from typing import TYPE_CHECKING, NamedTuple, Self
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple, Self
 
 import aiohttp
 import yaml
 from aiohttp import web
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
 
 VERBS = {"POST": "create", "PUT": "update", "PATCH": "patch", "DELETE": "delete"}
 _PATH = re.compile(

@@ -4,8 +4,6 @@ It reads JSON Lines commands from stdin and writes responses and events to stdou
 ``tests/conformance/README.md`` for the protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.metadata
 import json

@@ -1,7 +1,5 @@
 """Tests that synchronizing configurations does not damage the data in Nacos."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """The bridge's decisions for one configuration, and the delays that keep replicas from undoing them."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook.model.config_details import MAX_SEARCH_TAG_LENGTH

@@ -1,7 +1,5 @@
 """Tests configuration synchronization between two registries."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

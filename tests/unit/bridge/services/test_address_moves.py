@@ -1,7 +1,5 @@
 """Simulates an address moving between Rollbook and Nacos while bridge replicas lag or are partitioned."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

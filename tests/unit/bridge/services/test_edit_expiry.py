@@ -1,7 +1,5 @@
 """The rules that decide when the bridge restarts the timer with which Nacos expires an edit."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """An address changes hands between the two sides. These tests also run against a real Nacos server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Exports must not harm Nacos. The tests that use the ``nacos`` fixture also run against a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests the bridge while instances move, permissions are withdrawn, and replicas are cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

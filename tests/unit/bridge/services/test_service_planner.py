@@ -1,7 +1,5 @@
 """The rules that select copies, checked by example and on random networks of registries."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 

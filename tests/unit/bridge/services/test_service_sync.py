@@ -1,7 +1,5 @@
 """Tests service synchronization through bridges, with a second Rollbook or a fake Nacos."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

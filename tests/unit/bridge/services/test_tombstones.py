@@ -1,7 +1,5 @@
 """Tests that a copy which no connected replica can remove is never listed twice on the remote side."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

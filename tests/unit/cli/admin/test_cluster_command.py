@@ -1,7 +1,5 @@
 """Tests that ``rollbook cluster`` fails, and says why, while any replica is out of service."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

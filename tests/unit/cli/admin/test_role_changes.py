@@ -1,7 +1,5 @@
 """Replacing a role, and adding or removing single members and grants."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import sys

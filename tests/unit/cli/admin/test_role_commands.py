@@ -1,7 +1,5 @@
 """``rollbook roles`` with a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Tests how the CLI warns about, imports, and diagnoses broken content."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import zipfile

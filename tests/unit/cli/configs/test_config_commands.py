@@ -1,7 +1,5 @@
 """Tests for ``rollbook config``, run against a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

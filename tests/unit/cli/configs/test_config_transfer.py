@@ -1,7 +1,5 @@
 """Tests that ``rollbook config import`` and ``export`` never omit anything silently."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

@@ -1,7 +1,5 @@
 """Searching, comparing and importing configurations with the CLI."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -1,7 +1,5 @@
 """Edits change what Spring reads, and their previews say what else they touch."""
 
-from __future__ import annotations
-
 import pytest
 
 pytestmark = pytest.mark.slow

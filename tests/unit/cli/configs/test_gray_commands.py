@@ -1,7 +1,5 @@
 """``rollbook config list``, ``rollbook config gray``, and change notes, with a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

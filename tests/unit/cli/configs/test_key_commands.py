@@ -1,7 +1,5 @@
 """Promoting and setting keys, replacing strings, and importing outdated exports with the CLI."""
 
-from __future__ import annotations
-
 import aiohttp
 import pytest
 from tests.support.console.spring_configs import PASSWORD, PROD, TEST, fill_with_environments, make_yaml

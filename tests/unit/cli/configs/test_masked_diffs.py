@@ -1,7 +1,5 @@
 """Tests that every diff and preview masks secrets, and that no patch writes a mask."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

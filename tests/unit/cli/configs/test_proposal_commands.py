@@ -1,7 +1,5 @@
 """``rollbook config propose`` and ``rollbook config proposal``, with a real registry."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests that risky replacements are flagged, secrets stay out of URLs, and comparisons do not mislead."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

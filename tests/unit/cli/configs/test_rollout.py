@@ -1,7 +1,5 @@
 """``rollbook config rollout`` with a real registry, and clients that react to the new content."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

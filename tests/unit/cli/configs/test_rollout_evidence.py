@@ -1,7 +1,5 @@
 """What a rollout can see of each kind of client, and how it is stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Edits must not confuse keys, list items, or profiles that merely resemble each other."""
 
-from __future__ import annotations
-
 import pytest
 
 pytestmark = pytest.mark.slow

@@ -1,7 +1,5 @@
 """Tests the import of SQL files. `tests/interop` compares the results with those of MariaDB."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

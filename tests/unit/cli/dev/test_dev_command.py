@@ -1,7 +1,5 @@
 """Tests for ``rollbook dev`` with real processes, covering the application's environment and cleanup."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

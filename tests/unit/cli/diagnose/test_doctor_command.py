@@ -1,7 +1,5 @@
 """Tests for ``rollbook doctor`` against healthy and faulty servers."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

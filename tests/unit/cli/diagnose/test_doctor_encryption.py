@@ -1,7 +1,5 @@
 """Tests for what ``rollbook doctor`` reports about encryption keys."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Tests for the security, replica, and etcd quorum findings of ``rollbook doctor``."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """The CLI reports overrides that can start or stop applying to a pod, and its advice resolves them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

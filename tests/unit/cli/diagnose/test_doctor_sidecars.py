@@ -1,7 +1,5 @@
 """Tests how ``rollbook doctor`` counts the connected sidecars by version."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests how `rollbook doctor --cluster` finds the pods that would not trust the registry."""
 
-from __future__ import annotations
-
 import base64
 import types
 

@@ -1,7 +1,5 @@
 """Tests how ``rollbook diff`` detects and displays drift between pods and registered instances."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook_cli.diagnose.pod_comparison import (

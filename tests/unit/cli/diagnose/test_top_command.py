@@ -1,7 +1,5 @@
 """Tests for ``rollbook top``, with and without a terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -1,7 +1,5 @@
 """``rollbook apply``, ``diff -f`` and ``export`` with a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """``rollbook delete -f`` with a real registry."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """``rollbook export`` is either complete or fails, and ``rollbook apply`` reproduces what it prints."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests that ``rollbook apply`` either parses a file or reports the location and cause of the error."""
 
-from __future__ import annotations
-
 import copy
 import datetime as dt
 import json

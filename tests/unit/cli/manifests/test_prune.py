@@ -1,7 +1,5 @@
 """``rollbook apply --prune`` deletes the records of its own set, and nothing else."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -4,8 +4,6 @@ The strategies deliberately include invalid values, and know nothing about the v
 registry decides what is valid, and its records are the expected result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import tempfile

@@ -1,7 +1,5 @@
 """Tests for the plans and progress bars of long operations."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for column widths, colors and control characters in CLI tables."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

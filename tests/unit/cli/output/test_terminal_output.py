@@ -1,7 +1,5 @@
 """Tests that the CLI escapes control characters from the server, but does not alter redirected content."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests that the CLI's YAML output is readable and preserves every value."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 from hypothesis import example, given

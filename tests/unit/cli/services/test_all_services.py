@@ -1,7 +1,5 @@
 """Commands that take a pod out of service cover all of its services, or name the ones that they miss."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

@@ -1,7 +1,5 @@
 """The CLI and the console say which callers ignore the load balancing settings."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.console.html_client import visitor
 

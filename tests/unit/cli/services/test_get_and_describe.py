@@ -1,7 +1,5 @@
 """Nouns, suggestions, outages and ``--watch`` in ``rollbook get`` and the commands related to it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The CLI and the console show private instances, and point out a network that may be missing."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """``rollbook register``, ``settings``, ``override``, ``namespace`` and ``user`` with a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

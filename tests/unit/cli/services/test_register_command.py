@@ -1,7 +1,5 @@
 """Tests for ``rollbook register --port``, which keeps an instance registered while a command runs."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Sets a traffic split through each interface of a registry, and reads it back through the others."""
 
-from __future__ import annotations
-
 import functools
 import json
 from urllib.parse import urlencode

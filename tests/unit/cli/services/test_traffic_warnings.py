@@ -1,7 +1,5 @@
 """The warnings of ``rollbook split``, ``offline`` and ``apply``, and their counterparts in the console."""
 
-from __future__ import annotations
-
 import functools
 import json
 

@@ -1,7 +1,5 @@
 """``rollbook wait`` with a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

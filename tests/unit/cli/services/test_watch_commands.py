@@ -1,7 +1,5 @@
 """Tests for running a command whenever a watched service or configuration changes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests configuration archives in both formats, including repacked and corrupt zip files."""
 
-from __future__ import annotations
-
 import io
 import struct
 import tracemalloc

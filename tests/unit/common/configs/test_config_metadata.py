@@ -1,7 +1,5 @@
 """Tests that reading and writing ``.metadata.yml`` is compatible with YAML libraries."""
 
-from __future__ import annotations
-
 import contextlib
 import tracemalloc
 

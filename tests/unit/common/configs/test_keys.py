@@ -1,7 +1,5 @@
 """Comparing the keys and values of YAML, JSON and properties."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

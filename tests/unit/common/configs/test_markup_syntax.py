@@ -1,7 +1,5 @@
 """Tests the XML and HTML syntax checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook_common.configs.syntax import check_syntax

@@ -1,7 +1,5 @@
 """Tests which content counts as unparsable, and which values only cause a warning."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.configs.content_samples import ALIAS_BOMB, SPRING
 

@@ -1,7 +1,5 @@
 """Promoting differences, setting keys, and replacing strings."""
 
-from __future__ import annotations
-
 import json
 import random
 

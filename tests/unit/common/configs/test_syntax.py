@@ -1,7 +1,5 @@
 """The syntax check and the SDK's parsers, compared with the standard parsers where they overlap."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import tomllib

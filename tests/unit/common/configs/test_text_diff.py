@@ -1,7 +1,5 @@
 """Tests the correctness, readability, and speed of unified diffs."""
 
-from __future__ import annotations
-
 import difflib
 import re
 

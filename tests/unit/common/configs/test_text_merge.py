@@ -1,7 +1,5 @@
 """Merging two edits of the same text."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests which replacements require the user's confirmation."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook.errors import Problem

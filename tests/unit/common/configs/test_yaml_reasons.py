@@ -1,7 +1,5 @@
 """The reasons that the YAML check gives for a syntax error."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 

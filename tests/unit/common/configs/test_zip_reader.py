@@ -1,7 +1,5 @@
 """Entry names in the encodings that common tools write, and zip files that misstate their contents."""
 
-from __future__ import annotations
-
 import io
 import struct
 import tracemalloc

@@ -1,7 +1,5 @@
 """Text files in several encodings."""
 
-from __future__ import annotations
-
 import codecs
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests gRPC message framing over HTTP/2 against an in-memory h2 client."""
 
-from __future__ import annotations
-
 import gzip
 import struct
 

@@ -1,7 +1,5 @@
 """Compares the HPACK decoder with the hpack library."""
 
-from __future__ import annotations
-
 import hpack
 import pytest
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Tests the HTTP/2 implementation against the h2 library, and with invalid and random frames."""
 
-from __future__ import annotations
-
 import struct
 from unittest.mock import Mock
 

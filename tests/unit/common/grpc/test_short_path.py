@@ -1,7 +1,5 @@
 """The short path for unary calls must be indistinguishable from the general path."""
 
-from __future__ import annotations
-
 import struct
 import tracemalloc
 from unittest.mock import Mock, patch

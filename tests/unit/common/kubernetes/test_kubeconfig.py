@@ -1,7 +1,5 @@
 """Tests that kubeconfig files are interpreted the same way as by kubectl."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Access to the API server with a pod's service account."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

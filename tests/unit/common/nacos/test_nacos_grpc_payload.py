@@ -1,7 +1,5 @@
 """Tests the protobuf envelope of Nacos gRPC messages."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import runpy

@@ -1,7 +1,5 @@
 """Tests the weights that express a traffic split for Nacos clients and Dubbo consumers."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests that the address filter blocks dangerous addresses unless they are explicitly allowed."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the options of the HTTP fast path. The registry's test_fast_path.py covers request parsing."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """The shared HTTP probe, tested through each of its callers over loopback sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

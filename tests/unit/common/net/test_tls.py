@@ -1,7 +1,5 @@
 """Tests loading CA certificates and reloading files when they change."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import os

@@ -1,7 +1,5 @@
 """Tests that a program whose extra is missing explains what to install."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests the throttling of log messages."""
 
-from __future__ import annotations
-
 from tests.support.programs.retained_memory import measure_retained_mib
 
 from rollbook_common.program.log_throttle import MAX_MESSAGES_PER_INTERVAL, REPEAT_INTERVAL, LogThrottle

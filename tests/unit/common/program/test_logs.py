@@ -1,7 +1,5 @@
 """Tests that logging never crashes the process or blocks it for long."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

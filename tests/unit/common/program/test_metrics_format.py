@@ -1,7 +1,5 @@
 """Tests content negotiation on the ``/metrics`` endpoints."""
 
-from __future__ import annotations
-
 import aiohttp
 import pytest
 from prometheus_client import CollectorRegistry, Counter

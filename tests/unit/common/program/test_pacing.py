@@ -1,7 +1,5 @@
 """Long loops give the same results when they are split into steps, and let other tasks run."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import types

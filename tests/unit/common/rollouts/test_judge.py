@@ -1,7 +1,5 @@
 """The judge of a rollout, fed with the client lists of a simulated fleet whose real history is known."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import random

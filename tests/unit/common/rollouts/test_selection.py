@@ -1,7 +1,5 @@
 """The choice of targets for a share of a configuration's clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook_common.rollouts.selection import count_share, select_targets

@@ -1,7 +1,5 @@
 """Tests that ``--check-config`` accepts and rejects the same files as the start of each program."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

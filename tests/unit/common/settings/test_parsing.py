@@ -1,7 +1,5 @@
 """Parsing of booleans, numbers and durations."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Settings as flags and environment variables, and errors about invalid values."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

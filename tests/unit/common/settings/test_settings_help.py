@@ -1,7 +1,5 @@
 """The grouped output of ``--help`` and ``--help-all``."""
 
-from __future__ import annotations
-
 import dataclasses
 import fnmatch
 import re

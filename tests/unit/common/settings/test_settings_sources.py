@@ -1,7 +1,5 @@
 """Tests reading settings from files and environment variables, including misspelled names."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every setting of every program accepts its natural TOML type, and no empty value has a hidden meaning."""
 
-from __future__ import annotations
-
 import functools
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """ConfigMaps that are published as configurations."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

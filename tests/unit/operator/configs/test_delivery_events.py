@@ -1,7 +1,5 @@
 """Events on pods whose applications have not received their configurations."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook.model.config_responses import DeliveryProblem, PodDeliveries

@@ -1,7 +1,5 @@
 """Staged rollouts of ConfigMaps, with a real registry and clients that react to the new content."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

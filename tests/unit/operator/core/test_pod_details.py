@@ -1,7 +1,5 @@
 """The workload of a pod, and when the pod counts as failing."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.kubernetes.injected_pods import SETTINGS, apply

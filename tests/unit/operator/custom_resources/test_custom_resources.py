@@ -1,7 +1,5 @@
 """Specs, selectors, conflicts, records and conditions of custom resources."""
 
-from __future__ import annotations
-
 import datetime as dt
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The operator's own knowledge of the pods behind a Service."""
 
-from __future__ import annotations
-
 from tests.support.registry.catalog import an_entry
 
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES

@@ -1,7 +1,5 @@
 """The operator maintains EndpointSlices, with a real registry and an emulated API server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Tests for planning EndpointSlice writes from a Service and its instances."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

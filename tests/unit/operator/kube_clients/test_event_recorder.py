@@ -1,7 +1,5 @@
 """Tests for recording Kubernetes Events on pods."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import re

@@ -1,7 +1,5 @@
 """How the operator finds the tool that deploys a workload."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests that a change of the namespace rules moves no workload, and that the printed rules are accepted."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

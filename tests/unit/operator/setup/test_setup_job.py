@@ -1,7 +1,5 @@
 """Tests for the chart's setup Job. `test_chart_upgrade_checks.py` runs its checks on real releases."""
 
-from __future__ import annotations
-
 import base64
 import datetime as dt
 

@@ -1,7 +1,5 @@
 """Tests which CAs the operator trusts and delivers, with a fake API server and real TLS handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

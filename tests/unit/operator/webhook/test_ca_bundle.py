@@ -1,7 +1,5 @@
 """Tests how the webhook passes the trusted CAs to a sidecar."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod

@@ -1,7 +1,5 @@
 """Tests for the host aliases that are added to pods that do not use cluster DNS."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

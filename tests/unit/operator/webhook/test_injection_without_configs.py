@@ -1,7 +1,5 @@
 """Tests for pods that request configurations while the feature is disabled."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

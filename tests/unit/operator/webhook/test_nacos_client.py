@@ -1,7 +1,5 @@
 """What the webhook adds to a pod with the annotation ``rollbook.io/nacos-client``."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """What the webhook adds so that a Nacos application starts with its real settings and keeps running."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, make_unscheduled_pod, sidecar_of

@@ -1,7 +1,5 @@
 """How the webhook redirects the Nacos servers that Rollbook replaces."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -6,8 +6,6 @@ Each example generates a pod first, and then a namespace whose limits leave that
 plenty.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """Audit events say what changed, while secrets stay out of the log and authors stay hidden from strangers."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

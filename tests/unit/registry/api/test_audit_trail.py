@@ -1,7 +1,5 @@
 """Every write on every API logs exactly one audit event, with a documented action and without secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

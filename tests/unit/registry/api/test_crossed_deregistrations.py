@@ -1,7 +1,5 @@
 """A heartbeat that registers an instance loses to a deregistration that another replica has accepted."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The size check counts the values of a JSON document, and ignores punctuation inside strings."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Every API finds services with unusual names: native routes, Nacos, sidecar, SDK, command line."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Paged lists have the same order on every replica, whatever the order in which it received the items."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.configs.config_center import ALICE, open_config_center
 from tests.support.nacos.http_client import Nacos

@@ -3,8 +3,6 @@
 They must appear in the log, the metrics, the API, ``rollbook doctor``, and the console.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import json

@@ -1,7 +1,5 @@
 """Requests with expensive input stay cheap. ``tests/robustness`` runs all cases against a full registry."""
 
-from __future__ import annotations
-
 import typing
 
 import pytest

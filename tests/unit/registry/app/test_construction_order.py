@@ -1,7 +1,5 @@
 """Tests that the registry is assembled without leaving any object half built."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

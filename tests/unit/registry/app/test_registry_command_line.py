@@ -1,7 +1,5 @@
 """Tests for the output and errors of the ``rollbook`` CLI against a running registry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

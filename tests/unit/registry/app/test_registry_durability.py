@@ -1,7 +1,5 @@
 """A two-round version of the crash test in ``tests/integration/test_durability.py``."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.storage.crash_recovery import run_crash_recovery_rounds
 

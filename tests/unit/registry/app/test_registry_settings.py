@@ -1,7 +1,5 @@
 """The registry's settings: flags, environment, and the errors for invalid combinations."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """Tests for the permissions of each kind of identity."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, result_or_error_code
 

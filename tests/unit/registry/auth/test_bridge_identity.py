@@ -1,7 +1,5 @@
 """The bridge's service account can copy instances and selected configurations, and nothing else."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry

@@ -1,7 +1,5 @@
 """A credential identifies its client on every API, and grants the same permissions on each."""
 
-from __future__ import annotations
-
 import json
 import random
 

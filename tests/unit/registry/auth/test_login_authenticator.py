@@ -1,7 +1,5 @@
 """Tests for logging in with ``--auth users`` from HTTP clients, the SDK, the CLI, and the sidecar."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

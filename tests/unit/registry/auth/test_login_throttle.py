@@ -1,7 +1,5 @@
 """Limits on failed logins."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Compares login tokens with those of PyJWT."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import jwt

@@ -1,7 +1,5 @@
 """Tests for logins, tokens, and user management, backed by a real store."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

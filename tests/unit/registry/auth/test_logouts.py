@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from rollbook_registry.auth.core.logout_records import (
     CLOCK_MARGIN,
     MAX_LISTED_SESSIONS,

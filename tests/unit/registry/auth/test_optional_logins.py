@@ -1,7 +1,5 @@
 """In a Kubernetes cluster, users and roles can be prepared before logins are required."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests for Kubernetes authentication in a running registry, with signed tokens and real sockets."""
 
-from __future__ import annotations
-
 import aiohttp
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key

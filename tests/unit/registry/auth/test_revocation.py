@@ -1,7 +1,5 @@
 """Every kind of revocation reaches every kind of open connection, and leaves other clients alone."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

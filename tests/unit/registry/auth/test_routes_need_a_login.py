@@ -1,7 +1,5 @@
 """With ``--auth users``, every route of every API requires a login, except for those listed here."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

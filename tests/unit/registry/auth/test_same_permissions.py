@@ -1,7 +1,5 @@
 """Tests that an action requires the same permission on every API."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """Tests for verifying signed service account tokens, with published keys or with a TokenReview."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -3,8 +3,6 @@
 The matrices enumerate the real route, call, and page tables, so a new entry point is tested automatically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """A sidecar process stays registered for as long as its credentials file is valid."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Settings, claims, and faulty providers. tests/console covers complete logins with a real provider."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for extracting tokens from requests, and for Nacos-compatible authentication errors."""
 
-from __future__ import annotations
-
 import pytest
 from multidict import CIMultiDict
 

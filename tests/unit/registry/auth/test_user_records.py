@@ -1,7 +1,5 @@
 """Tests for validating user records, usernames, and passwords without leaking secrets in errors."""
 
-from __future__ import annotations
-
 import base64
 import json
 

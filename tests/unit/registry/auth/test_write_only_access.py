@@ -1,7 +1,5 @@
 """A client with ``write-only`` access learns nothing about a configuration that it did not send itself."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

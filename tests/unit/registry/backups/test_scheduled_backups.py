@@ -1,7 +1,5 @@
 """Tests for `rollbook-records backup`, the schedule that runs it, and what is reported about them."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import lzma

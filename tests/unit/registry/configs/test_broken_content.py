@@ -1,7 +1,5 @@
 """Tests that content which no longer parses is reported, or rejected with ``--reject-broken-configs``."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

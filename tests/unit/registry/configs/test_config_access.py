@@ -1,7 +1,5 @@
 """Tests for configuration access control: defaults, roles, and permission changes while subscribed."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.configs.config_center import ALICE, KEY, open_config_center
 from tests.support.programs.retained_memory import measure_retained_mib

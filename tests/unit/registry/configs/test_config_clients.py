@@ -1,7 +1,5 @@
 """Tests for tracking each client's version of a configuration, and for the related metrics and logs."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 

@@ -1,7 +1,5 @@
 """Tests that every way of copying a configuration preserves its content and metadata."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

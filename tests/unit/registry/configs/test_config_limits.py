@@ -1,7 +1,5 @@
 """Tests that the configuration count and size limits apply to batches, concurrent writes and metadata."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """A registry process with SQLite holds only one copy of its configurations, including at startup."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.platforms.markers import requires_proc
 from tests.support.registry.peak_memory import MAX_MEMORY_RATIO, MeasuredRegistry, Shape, measure_files

@@ -1,7 +1,5 @@
 """The work that paged lists and searches do, and their results while configurations and roles change."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 from urllib.parse import urlencode
 

@@ -1,7 +1,5 @@
 """Tests that every configuration route checks the client's permissions."""
 
-from __future__ import annotations
-
 import base64
 
 import aiohttp

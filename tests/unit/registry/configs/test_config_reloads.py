@@ -1,7 +1,5 @@
 """Tests for read consistency, memory use, and responsiveness while a replica reloads or catches up."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Tests that replicas sharing an etcd cluster never lose an update or revert to older content."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Which service accounts can publish and detach a bridge's read-only copies."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 

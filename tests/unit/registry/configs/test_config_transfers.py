@@ -1,7 +1,5 @@
 """Imports, exports and clones through the Nacos API and the console: their reports and their limits."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import io

@@ -1,7 +1,5 @@
 """Tests for the HTTP endpoints for search, history, diffs, rollbacks and gray releases."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook.model.configs import compute_md5

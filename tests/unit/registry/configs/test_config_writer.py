@@ -1,7 +1,5 @@
 """Tests for publishing, deletion, history and gray releases, using a real store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

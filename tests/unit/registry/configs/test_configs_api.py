@@ -1,7 +1,5 @@
 """Tests for the configuration HTTP API: reads, writes, conditional requests and long polling."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

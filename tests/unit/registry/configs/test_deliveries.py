@@ -1,7 +1,5 @@
 """The delivery status of mounted configurations, from real sidecars to the client list and the metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Tests that publishing a gray release or proposal never undoes a version that its author has not seen."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.configs.config_center import KEY

@@ -1,7 +1,5 @@
 """Tests that streamed zip exports are consistent, and that slow clients cannot block others or pin memory."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Restoring old versions in steps, and the queue that limits how many requests do so at once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

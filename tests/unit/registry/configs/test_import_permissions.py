@@ -1,7 +1,5 @@
 """An import through the Nacos API authenticates like a publish, and fails if it can write nothing."""
 
-from __future__ import annotations
-
 import io
 
 import aiohttp

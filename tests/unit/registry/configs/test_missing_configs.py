@@ -1,7 +1,5 @@
 """Tests how ``doctor`` and the console report clients that watch a configuration that does not exist."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

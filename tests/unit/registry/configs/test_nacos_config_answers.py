@@ -3,8 +3,6 @@
 ``tests/fixtures/nacos-config-answers.txt`` contains the recordings and the curl commands that produced them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """Tests for the Nacos gRPC configuration API: reads, writes, listeners and pushes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

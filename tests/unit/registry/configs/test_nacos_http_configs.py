@@ -1,7 +1,5 @@
 """Tests for the parts of the Nacos HTTP configuration API that the recorded responses do not cover."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Proposals with listeners, limits, several replicas, and backups."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import random

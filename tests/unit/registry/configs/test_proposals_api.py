@@ -1,7 +1,5 @@
 """Proposals can be reviewed and published, but no API serves them as configurations."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import io

@@ -1,7 +1,5 @@
 """Readers share the encoded forms of a configuration, and take turns if it is large."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

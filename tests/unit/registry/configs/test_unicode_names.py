@@ -1,7 +1,5 @@
 """Data IDs and groups in any script work through every API, the SDK, the sidecar and the store."""
 
-from __future__ import annotations
-
 import base64
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Readers that stall cannot exhaust the registry's memory, or keep other readers waiting for long."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

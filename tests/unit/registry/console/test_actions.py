@@ -1,7 +1,5 @@
 """Tests for console actions, without JavaScript and with authentication disabled."""
 
-from __future__ import annotations
-
 import html
 import re
 import subprocess

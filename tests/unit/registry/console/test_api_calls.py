@@ -1,7 +1,5 @@
 """Tests that a call from the console has the same result as the same call over HTTP."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from aiohttp import web

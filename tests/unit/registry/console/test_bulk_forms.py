@@ -1,7 +1,5 @@
 """The forms that change many configurations keep their selection and report what really happened."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import html

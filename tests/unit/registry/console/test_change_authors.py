@@ -1,7 +1,5 @@
 """The console and the CLI name the author of a change on every replica, but not to anonymous readers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """Selecting a percentage of the clients in the gray release form."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

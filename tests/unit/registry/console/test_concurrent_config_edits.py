@@ -3,8 +3,6 @@
 Ann uses the console. Her colleague uses the API, either on the same replica or on a different replica.
 """
 
-from __future__ import annotations
-
 import contextlib
 import html
 import re

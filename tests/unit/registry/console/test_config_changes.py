@@ -1,7 +1,5 @@
 """Change notes, secrets, gray releases, and permissions on the configuration pages."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

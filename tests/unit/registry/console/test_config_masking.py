@@ -1,7 +1,5 @@
 """Masking and highlighting of configuration content."""
 
-from __future__ import annotations
-
 import html
 import re
 from unittest.mock import Mock

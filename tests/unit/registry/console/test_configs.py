@@ -1,7 +1,5 @@
 """Tests for the console's configuration pages, without JavaScript."""
 
-from __future__ import annotations
-
 import base64
 import html
 import re

@@ -4,8 +4,6 @@ A stall is the CPU time that the process uses while a health check waits for its
 time, it includes threads that hold the global interpreter lock and excludes other load on the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import html

@@ -1,7 +1,5 @@
 """The console's review step: its findings, its permission check, and how it handles large content."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import json

@@ -1,7 +1,5 @@
 """Concurrent edits, searches, comparisons, and namespace titles in the console."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

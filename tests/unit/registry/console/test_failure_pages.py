@@ -1,7 +1,5 @@
 """How the console presents failing services, their suspects, and broken configurations."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """Tests that the forms for services and accounts lose no data, and report what really happened."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

@@ -1,7 +1,5 @@
 """The timeline, the suspects of an outage, undoing a burst, and who uses what."""
 
-from __future__ import annotations
-
 import html
 import re
 import socket

@@ -1,7 +1,5 @@
 """The marks that a diff puts on the changed parts of a line."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

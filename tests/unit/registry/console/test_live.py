@@ -1,7 +1,5 @@
 """Tests that an open page is notified only of changes to the data that it displays."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

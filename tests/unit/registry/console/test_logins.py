@@ -1,7 +1,5 @@
 """Tests for console logins: cookies, CSRF protection, and permissions."""
 
-from __future__ import annotations
-
 import contextlib
 import html
 import random

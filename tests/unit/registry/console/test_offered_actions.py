@@ -1,7 +1,5 @@
 """Every link and form that the console offers to a viewer must be one that the viewer can use."""
 
-from __future__ import annotations
-
 import html
 import re
 

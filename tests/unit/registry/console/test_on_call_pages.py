@@ -1,7 +1,5 @@
 """What the console shows during an incident: outages, namespaces, removed instances, and changes."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The console's paths, headers and errors."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

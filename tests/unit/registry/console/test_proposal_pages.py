@@ -1,7 +1,5 @@
 """Proposing and reviewing changes in the console, without JavaScript."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import html

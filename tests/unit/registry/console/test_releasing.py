@@ -1,7 +1,5 @@
 """Promoting keys, replacing strings, and importing outdated exports in the console."""
 
-from __future__ import annotations
-
 import html
 import re
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """Editing grants and memberships in the console, without JavaScript."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.console.html_client import visitor
 from tests.support.registry.logins import SECRET, start_with_users

@@ -1,7 +1,5 @@
 """The console's list of roles."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the data on service pages: traffic shares, filters, missing instances, and health summaries."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.console.chromium import fill_with_pods, register
 from tests.support.registry.catalog import ORDERS, key_of

@@ -1,7 +1,5 @@
 """Tests that a repeated form is processed once, and that a rejected form keeps its draft."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import io

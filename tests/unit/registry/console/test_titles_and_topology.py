@@ -1,7 +1,5 @@
 """Namespace titles on console pages, and the data behind the topology diagram."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

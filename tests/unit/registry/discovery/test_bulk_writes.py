@@ -1,7 +1,5 @@
 """Tests that a bulk write provides the same guarantees when it is split into several steps."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for what subscribers are told about settings that the registry may have lost in a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """A service that is down stays visible until it recovers or is dismissed, and nothing else is reported."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

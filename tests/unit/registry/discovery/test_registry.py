@@ -1,7 +1,5 @@
 """Tests for the Registry class, which connects the catalog to the clock, expiry and subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Tests for changing an override that another replica stored under a different key for the same port."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Pushes over UDP with real sockets on loopback and a lossy network."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Failing services and their suspects, as the API reports them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Each rule for suspects, with a harmless change nearby. The manual's page on incidents lists the rules."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

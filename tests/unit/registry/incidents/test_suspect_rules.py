@@ -1,7 +1,5 @@
 """Tests which version of a configuration is the suspect, and which version to roll back to."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

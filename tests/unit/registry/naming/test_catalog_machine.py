@@ -5,8 +5,6 @@ follower is a second catalog that applies the writes of the catalog under test, 
 restarted from its records.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 

@@ -1,7 +1,5 @@
 """Leases of Nacos gRPC connections."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import (
     ORDERS,

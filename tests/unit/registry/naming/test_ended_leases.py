@@ -1,7 +1,5 @@
 """`EndedLeases` returns the same results before and after it has packed a record."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

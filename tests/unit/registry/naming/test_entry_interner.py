@@ -1,7 +1,5 @@
 """Tests that instances share equal metadata, and that metadata that is no longer in use is freed."""
 
-from __future__ import annotations
-
 import json
 
 import aiohttp

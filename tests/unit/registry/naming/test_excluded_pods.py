@@ -1,7 +1,5 @@
 """Pods that the operator excludes from all services."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, result_or_error_code

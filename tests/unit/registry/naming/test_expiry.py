@@ -1,7 +1,5 @@
 """Instances without heartbeats are unhealthy after 15 s and removed after 30 s."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Time in which the registry turns clients away does not count toward their timeouts."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import SimulatedCatalog, an_entry
 

@@ -1,7 +1,5 @@
 """Tests the quota for override metadata, which also covers overrides of instances that do not exist."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

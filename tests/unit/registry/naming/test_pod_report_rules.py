@@ -1,7 +1,5 @@
 """Instances that an application registers itself follow the reports about its pod."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

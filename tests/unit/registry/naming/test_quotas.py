@@ -1,7 +1,5 @@
 """Tests for registry-wide and per-namespace quotas."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

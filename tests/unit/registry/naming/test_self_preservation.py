@@ -1,7 +1,5 @@
 """Tests for self-preservation, which limits how many leases can expire in each time window."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for instance health between a sidecar's start and its first health check of the application."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook.model import Entry

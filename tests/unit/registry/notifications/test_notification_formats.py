@@ -1,7 +1,5 @@
 """Tests chat formats, rejections, and rate limits against mocks of the services on the loopback interface."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -1,7 +1,5 @@
 """Tests notifications with real registries and a real HTTP receiver on the loopback interface."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -1,7 +1,5 @@
 """Simulates the decisions to move clients in virtual time, with seeded randomness."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 

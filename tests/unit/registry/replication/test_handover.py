@@ -1,7 +1,5 @@
 """A stopping replica hands its clients over as they arrive at the other replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """A replica that alone has lost etcd stops serving, while an outage of etcd as a whole stops no replica."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """A replica that does not use the store of its peers stays out of service."""
 
-from __future__ import annotations
-
 import pytest
 import structlog.testing
 from tests.support.network.ports import free_port

@@ -1,7 +1,5 @@
 """A client's requests take effect in order, even if they reach different replicas faster than writes do."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

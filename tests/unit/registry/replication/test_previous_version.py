@@ -1,7 +1,5 @@
 """Runs a replica of the previous version next to a current one, as an upgrade or a rollback does."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

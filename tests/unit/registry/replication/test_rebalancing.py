@@ -1,7 +1,5 @@
 """Running replicas hand clients over without losing an instance, a push, or a drain."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -5,8 +5,6 @@ and messages from their previous sessions can arrive late. The simulation tests 
 crashes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

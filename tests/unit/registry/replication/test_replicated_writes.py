@@ -1,7 +1,5 @@
 """Tests for applying the writes of other replicas: conflict resolution, orphans and restored snapshots."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

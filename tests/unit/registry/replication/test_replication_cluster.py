@@ -1,7 +1,5 @@
 """Several registries in one process, connected over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """A connection with another replica."""
 
-from __future__ import annotations
-
 import asyncio
 
 from aiohttp import WSMessage, WSMsgType

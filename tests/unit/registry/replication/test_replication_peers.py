@@ -1,7 +1,5 @@
 """Addresses, secrets and clocks of replicas."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

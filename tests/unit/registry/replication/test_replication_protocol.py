@@ -1,7 +1,5 @@
 """The replication protocol, one rule at a time. ``tests/simulation`` tests it as a whole."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

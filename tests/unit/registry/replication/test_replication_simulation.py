@@ -1,7 +1,5 @@
 """A small sample of replication simulation seeds. ``tests/simulation`` runs thousands."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """TLS between replicas: the shared secret verifies their certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

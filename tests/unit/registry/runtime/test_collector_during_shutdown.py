@@ -1,7 +1,5 @@
 """A stopping replica serves its clients for minutes, so its garbage collector must stay tuned."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -3,8 +3,6 @@
 The registry freezes the objects of long-lived connections, so such a cycle would leak memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """A registry process exits when one of its essential background tasks fails."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

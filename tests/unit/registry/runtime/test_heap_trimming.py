@@ -1,7 +1,5 @@
 """Memory is returned to the operating system after a mass removal."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

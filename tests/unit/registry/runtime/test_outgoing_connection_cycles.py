@@ -1,7 +1,5 @@
 """Health checks and the links between replicas leave no reference cycles behind, however they end."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -3,8 +3,6 @@
 These tests report only Rollbook's own objects, because their clients create cycles in the same process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -21,6 +19,7 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_common.net import nacos_relay
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
 pytestmark = pytest.mark.slow
@@ -219,8 +218,6 @@ async def test_expiry_leaves_no_cycles(start):
 
 
 def test_cycles_are_detected():
-    from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions  # noqa: PLC0415  # only this test needs it
-
     one = UdpSubscriptions.__new__(UdpSubscriptions)
     one.itself = one
     assert describe_registry_garbage([one]) == {

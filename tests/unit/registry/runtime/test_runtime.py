@@ -1,7 +1,5 @@
 """Garbage collection and the event loop monitor."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json
@@ -20,6 +18,7 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 from tests.support.timeouts import LONG_TIMEOUT, NEVER, until
 
+from rollbook_registry.naming.containers import timer_wheel
 from rollbook_registry.runtime.garbage_collection import (
     MAX_DEFERRED_INTERVALS,
     MAX_FROZEN_GROWTH,
@@ -244,8 +243,6 @@ def test_frozen_objects_are_not_scanned_if_full_collections_are_turned_off(runti
 
 def block_event_loop(seconds):
     """Block the event loop from a function of the registry."""
-    from rollbook_registry.naming.containers import timer_wheel  # noqa: PLC0415  # provides the file name for the code below
-
     code = "import time\ndef turn():\n end = time.monotonic() + seconds\n while time.monotonic() < end: pass"
     space = {"seconds": seconds}
     exec(compile(code, timer_wheel.__file__, "exec"), space)

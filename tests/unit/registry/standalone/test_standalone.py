@@ -1,7 +1,5 @@
 """Runs `rollbook-standalone` without a container. The tests in `tests/containers` run it in its image."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

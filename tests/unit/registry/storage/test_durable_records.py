@@ -1,7 +1,5 @@
 """Overrides, persistent instances with their checks, and service settings in the catalog."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS, SimulatedCatalog, a_ref, a_write, an_entry, key_of

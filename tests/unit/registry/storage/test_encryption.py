@@ -1,7 +1,5 @@
 """Tests for encrypting, rotating, and decrypting the durable records of running registries."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import codecs

@@ -1,7 +1,5 @@
 """Tests for encrypted records in combination with stale files, outages, and repairs."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 

@@ -1,7 +1,5 @@
 """Opens stores and data directories with contents that the registry reads but does not write."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that keys files work as people save them, including after the commands of the encryption guide."""
 
-from __future__ import annotations
-
 import base64
 import os
 import re

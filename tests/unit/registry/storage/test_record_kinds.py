@@ -1,7 +1,5 @@
 """Tests that declaring a record kind is enough for stores, exports and imports to support it."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import NamedTuple
 

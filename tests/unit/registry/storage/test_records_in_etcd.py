@@ -1,7 +1,5 @@
 """Tests for registries that share durable records through etcd, including when etcd is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """Tests that updating a record preserves unknown fields written by a newer version."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for deciding when to compact etcd, defragment a member, and disarm the space alarm."""
 
-from __future__ import annotations
-
 import pytest
 
 from rollbook_registry.storage.etcd.core.space_planner import (

@@ -1,7 +1,5 @@
 """Tests that the etcd store never loses, repeats or reorders a commit, even when members fail."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """A registry reports a failing record store, keeps serving discovery, and recovers without a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Reading a SQLite store in pages, directly and through the socket of a running registry."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import tracemalloc

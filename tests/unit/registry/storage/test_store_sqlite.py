@@ -1,7 +1,5 @@
 """The SQLite store: durability, conditional writes, and disks and files that fail."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

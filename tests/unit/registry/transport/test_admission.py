@@ -1,7 +1,5 @@
 """New connections are admitted only as fast as they can be served."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """Limits on connections, and their timeouts."""
 
-from __future__ import annotations
-
 import collections
 
 import hypothesis.strategies as st

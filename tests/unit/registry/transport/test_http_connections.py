@@ -3,10 +3,9 @@
 Long-running tests of slow and unresponsive clients are in ``tests/robustness``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
+import resource
 import socket
 
 import pytest
@@ -183,8 +182,6 @@ async def test_session_on_the_http_port_counts_as_session(registry):
 
 
 def test_descriptor_limit_is_raised_as_far_as_allowed(monkeypatch):
-    import resource  # noqa: PLC0415  # not available on every platform
-
     limits, requested = [1024, 4096], []
     monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(limits))
     monkeypatch.setattr(

@@ -1,7 +1,5 @@
 """Long URLs in the Nacos API: their size limit, and the memory that they can use."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.network.raw_clients import HEALTH
 from tests.support.registry.tables import for_each

@@ -1,7 +1,5 @@
 """Tests that a client cannot learn of a deregistration that a crash could still undo."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

@@ -3,8 +3,6 @@
 Other modules test the APIs with and without TLS (``TLS_TOO``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

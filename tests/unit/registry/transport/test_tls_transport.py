@@ -1,7 +1,5 @@
 """The TLS layer between a TCP transport and a protocol, with real clients on both event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

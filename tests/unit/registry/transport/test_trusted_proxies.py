@@ -1,7 +1,5 @@
 """A trusted proxy can name its client on every API, and nobody else can."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

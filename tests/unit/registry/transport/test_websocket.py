@@ -1,7 +1,5 @@
 """Tests for the server-side WebSocket implementation."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 

@@ -1,7 +1,5 @@
 """Clients that send the PROXY protocol, or TLS to a plaintext port, are logged and counted."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 

@@ -1,7 +1,5 @@
 """Tests for client-side configuration subscriptions and for parsing configuration values."""
 
-from __future__ import annotations
-
 import pytest
 from rich.pretty import pretty_repr
 from tests.support.programs.cpu_time import assert_linear_time

@@ -1,7 +1,5 @@
 """Tests for client credentials: bearer tokens, and usernames with passwords."""
 
-from __future__ import annotations
-
 import base64
 
 import pytest

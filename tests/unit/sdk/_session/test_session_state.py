@@ -1,7 +1,5 @@
 """Tests for the client's session state across reconnections, expired leases, and registry restarts."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of

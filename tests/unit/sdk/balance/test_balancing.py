@@ -1,7 +1,5 @@
 """Balancing strategies, slow start, zones and retries."""
 
-from __future__ import annotations
-
 import collections
 import math
 import random

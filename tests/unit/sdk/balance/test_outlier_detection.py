@@ -1,7 +1,5 @@
 """Feedback from requests, and the ejection of failing instances."""
 
-from __future__ import annotations
-
 import math
 import random
 

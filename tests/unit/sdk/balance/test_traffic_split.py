@@ -1,7 +1,5 @@
 """Tests the calculation of a traffic split, and that every kind of caller arrives at the same shares."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests for the validation of names, addresses, and keys."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 

@@ -1,7 +1,5 @@
 """Tests for entry validation."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.registry.catalog import a_ref, an_entry

@@ -1,7 +1,5 @@
 """Tests for DNS lookups, which must not block event loop shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

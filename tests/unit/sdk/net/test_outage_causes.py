@@ -1,7 +1,5 @@
 """Tests when an ongoing outage is reported again."""
 
-from __future__ import annotations
-
 from rollbook.net.outage_causes import REPEAT_INTERVAL, OutageCauses
 
 REFUSED = "[Errno 111] Connect call failed ('10.0.0.1', 7848)"

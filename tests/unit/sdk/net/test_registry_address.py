@@ -1,7 +1,5 @@
 """Tests for registry address parsing and basic SDK behavior."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import subprocess

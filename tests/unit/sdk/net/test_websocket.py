@@ -1,7 +1,5 @@
 """Tests for the WebSocket client, using an aiohttp server and malformed input."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Tests for the lookup API, using an in-process sidecar and a fake registry."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Tests for the sidecar's in-memory configuration cache."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

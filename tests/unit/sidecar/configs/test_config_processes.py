@@ -1,7 +1,5 @@
 """Tests for serving configurations over HTTP and as files, with a real registry and real sidecars."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """A restarted sidecar ignores a replica that may have missed changes, but follows one that is current."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 

@@ -1,7 +1,5 @@
 """Tests for recovering from failed and interrupted writes of configuration files."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

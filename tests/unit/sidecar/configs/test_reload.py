@@ -1,7 +1,5 @@
 """Tests for notifying the application that its configuration files have changed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

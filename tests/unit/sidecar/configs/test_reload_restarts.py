@@ -1,7 +1,5 @@
 """A real application receives its reloads while a real sidecar and registry are killed and restarted."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -4,8 +4,6 @@ The files, the reloader, and the process selection are real. The registry, the a
 simulated so that every order of events can be tested.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

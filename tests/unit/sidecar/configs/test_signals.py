@@ -1,7 +1,5 @@
 """Tests for choosing which processes receive the reload signal, using real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

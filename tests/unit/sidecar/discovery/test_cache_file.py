@@ -1,7 +1,5 @@
 """The cache file: a restart loads exactly what was saved, or nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

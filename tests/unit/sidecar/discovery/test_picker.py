@@ -1,7 +1,5 @@
 """Tests for the sidecar's instance picker: balancing settings, outcome reports, and zone preference."""
 
-from __future__ import annotations
-
 import collections
 
 import msgspec

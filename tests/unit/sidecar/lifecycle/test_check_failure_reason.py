@@ -1,7 +1,5 @@
 """The reason for a failed health check, from a real sidecar to the CLI and the console."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for draining a pod while the registry restarts, which happens when their shared node is drained."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """An application that a real sidecar cannot check follows its readiness probe whenever its port is in use."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

@@ -3,8 +3,6 @@
 The peers use blocking sockets in threads, which gives them exact control over closes and resets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """Tests for starting and canceling the attempts of a hedged request."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

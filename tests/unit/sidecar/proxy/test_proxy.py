@@ -1,7 +1,5 @@
 """Tests for the proxy, using an in-process sidecar and real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -17,9 +15,12 @@ from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, at, conn
 from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.net.address_filter import AddressFilter
-from rollbook_sidecar.proxy import retries_and_hedging
+from rollbook_sidecar.proxy import connection_pool, retries_and_hedging
+from rollbook_sidecar.proxy.connection_pool import UpstreamPool
 from rollbook_sidecar.proxy.core.request_target import parse_request_target
+from rollbook_sidecar.proxy.upstream_connection import UpstreamError
 
 LOOPS = ("uvloop",)
 """The sidecar runs on uvloop. The framing tests cover the default asyncio loop."""
@@ -115,8 +116,6 @@ async def test_http_proxy_clients_reach_services_by_host(proxy, path):
 
 
 async def test_namespace_and_group_in_path_and_host(proxy, registry):
-    from rollbook.model.identifiers import ServiceKey  # noqa: PLC0415
-
     async with Backend() as backend, proxy() as caller, connected(port_of(caller)) as client:
         registry.lists[ServiceKey("test", "shop", "a.b")] = [backend.instance]
         for target in ("/proxy/test%2Fshop@@a.b/x", "http://a.b.shop.group.test.ns.rollbook/x"):
@@ -525,10 +524,6 @@ async def test_at_most_three_attempts(proxy):
 
 
 async def test_failed_connections_are_forgotten(free_port):
-    from rollbook_common.net.address_filter import AddressFilter  # noqa: PLC0415
-    from rollbook_sidecar.proxy.connection_pool import UpstreamPool  # noqa: PLC0415
-    from rollbook_sidecar.proxy.upstream_connection import UpstreamError  # noqa: PLC0415
-
     pool = UpstreamPool(AddressFilter(allow=["127.0.0.0/8"]), connect_timeout=5.0, idle_timeout=60.0)
     with pytest.raises(UpstreamError, match="connection failed"):
         await pool.connect_to_instance(at(free_port()))
@@ -575,8 +570,6 @@ async def test_closed_idle_connection_does_not_fail_a_request(proxy):
 
 
 async def test_non_idempotent_requests_avoid_old_connections(proxy, monkeypatch):
-    from rollbook_sidecar.proxy import connection_pool  # noqa: PLC0415
-
     monkeypatch.setattr(connection_pool, "SAFE_IDLE_TIME", -1.0)
     post = GET.replace(b"GET", b"POST")
     async with Backend() as backend, proxy(backend) as caller, connected(port_of(caller)) as client:

@@ -1,7 +1,5 @@
 """Ambiguous framing: no request or response may be smuggled through the proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Tests how the proxy follows a traffic split, and what it reports about each subset."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests for instances whose IPv6 zone ID refers to an interface on another machine."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.support.sidecar.proxy_peers import GET, OK, at, connected, port_of

@@ -1,7 +1,5 @@
 """Tests that redirects and cookies work through the proxy as they do on a direct connection."""
 
-from __future__ import annotations
-
 import aiohttp
 import pytest
 from tests.support.sidecar.proxy_peers import Backend, answer, port_of

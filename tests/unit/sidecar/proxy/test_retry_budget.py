@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from rollbook_sidecar.proxy.core.retry_budget import DECAY_TIME, RETRY_RESERVE, RetryBudget

@@ -1,7 +1,5 @@
 """Tests for a service's proxy timeout and number of attempts, and for deadlines that extend the timeout."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

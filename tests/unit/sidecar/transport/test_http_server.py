@@ -1,7 +1,5 @@
 """Tests for the sidecar's HTTP server, including parity between the fast path and the aiohttp fallback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

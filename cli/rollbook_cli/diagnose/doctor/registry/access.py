@@ -1,9 +1,8 @@
 """The checks of ``rollbook doctor`` for the user's credentials and for clients that were rejected."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from typing import Any
 
 import click
 
@@ -11,9 +10,6 @@ from rollbook_cli.connection.api_client import ApiClient, read_token_expiry
 from rollbook_cli.diagnose.doctor.findings import Finding, describe_silent_replicas
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 async def check_identity(api: ApiClient, token: str) -> Finding:

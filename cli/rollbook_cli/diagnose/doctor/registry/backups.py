@@ -1,19 +1,13 @@
 """The checks of ``rollbook doctor`` for damaged records, unfinished imports, and scheduled backups."""
 
-from __future__ import annotations
+from collections.abc import Iterator
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from rollbook_cli.diagnose.doctor.findings import ClusterFinding
 from rollbook_cli.output.formats import format_time
-from rollbook_common.api.encryption import NO_KEY
+from rollbook_common.api.encryption import NO_KEY, EncryptionStatus
+from rollbook_common.api.installation import BackupStatus, InstallationReport
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_cli.diagnose.doctor.findings import ClusterFinding
-    from rollbook_common.api.encryption import EncryptionStatus
-    from rollbook_common.api.installation import BackupStatus, InstallationReport
 
 GRACE_PERIOD: Final = 3600.0
 """Seconds by which a backup can be late. The alert RollbookBackupOverdue waits equally long."""

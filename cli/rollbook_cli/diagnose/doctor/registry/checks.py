@@ -1,13 +1,13 @@
 """Runs the checks of a registry in the order in which ``rollbook doctor`` prints their findings."""
 
-from __future__ import annotations
-
 import time
+from collections.abc import AsyncIterator
 from email.utils import parsedate_to_datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.diagnose.doctor.findings import Finding
 from rollbook_cli.diagnose.doctor.registry.access import check_identity, check_rejections
 from rollbook_cli.diagnose.doctor.registry.backups import check_backups
@@ -35,15 +35,9 @@ from rollbook_cli.diagnose.doctor.registry.ports import (
 )
 from rollbook_cli.diagnose.doctor.registry.services import check_outages
 from rollbook_cli.diagnose.doctor.registry.store import check_store
+from rollbook_cli.diagnose.doctor.server import Server
 from rollbook_common.api.installation import InstallationReport
 from rollbook_common.api.nacos_clients import NacosClientReport
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_cli.diagnose.doctor.server import Server
-
 
 MAX_CLOCK_DIFFERENCE: Final = 5.0
 """Maximum tolerated clock skew in seconds. Skew affects token validation and log and event timestamps."""

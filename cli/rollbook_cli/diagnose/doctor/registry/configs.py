@@ -1,9 +1,7 @@
 """The checks of ``rollbook doctor`` for configurations that are broken or have not reached their clients."""
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
 
 import click
 
@@ -14,9 +12,6 @@ from rollbook_cli.diagnose.doctor.findings import MAX_LISTED, Finding, describe_
 from rollbook_common.api.broken_configs import BrokenConfigs
 from rollbook_common.api.config_delivery import ConfigMismatches, describe_state, group_problems
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 async def check_deliveries(api: ApiClient) -> AsyncIterator[Finding]:

@@ -3,21 +3,15 @@
 Whether encryption is enabled at all is one of the security checks, which the registry evaluates itself.
 """
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Mapping
+from typing import Final
 
-from rollbook_common.api.encryption import HISTORY_ERASED, HISTORY_MANUAL, NO_KEY
+from rollbook_cli.diagnose.doctor.findings import ClusterFinding
+from rollbook_common.api.cluster_view import ClusterView
+from rollbook_common.api.encryption import HISTORY_ERASED, HISTORY_MANUAL, NO_KEY, EncryptionStatus
+from rollbook_common.api.installation import BackupStatus
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from rollbook_cli.diagnose.doctor.findings import ClusterFinding
-    from rollbook_common.api.cluster_view import ClusterView
-    from rollbook_common.api.encryption import EncryptionStatus
-    from rollbook_common.api.installation import BackupStatus
 
 _REENCRYPT_ADVICE: Final = "Run `rollbook-records reencrypt` in a registry pod, or on the registry's host."
 

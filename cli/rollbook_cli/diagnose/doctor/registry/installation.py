@@ -1,18 +1,13 @@
 """The checks of ``rollbook doctor`` for security gaps, replicas, etcd, space, notifications, and sidecars."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
 
+from rollbook_cli.diagnose.doctor.findings import ClusterFinding
+from rollbook_common.api.cluster_view import MemberView
+from rollbook_common.api.installation import EtcdQuorum, SecurityCheck, SidecarCounts
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from rollbook_cli.diagnose.doctor.findings import ClusterFinding
-    from rollbook_common.api.cluster_view import MemberView
-    from rollbook_common.api.installation import EtcdQuorum, SecurityCheck, SidecarCounts
 
 CONFIG_SPACE_WARNING_SHARE: Final = 0.8
 

@@ -1,14 +1,9 @@
 """The checks of ``rollbook doctor`` for Nacos clients that cannot connect or can fail calls."""
 
-from __future__ import annotations
+from collections.abc import Iterator
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rollbook_cli.diagnose.doctor.findings import ClusterFinding
-    from rollbook_common.api.nacos_clients import NacosClientReport
+from rollbook_cli.diagnose.doctor.findings import ClusterFinding
+from rollbook_common.api.nacos_clients import NacosClientReport
 
 
 def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:

@@ -4,29 +4,23 @@ Changing a pod's annotations can change its instance key. After the key changes,
 apply only if it records the pod's UID.
 """
 
-from __future__ import annotations
-
 import itertools
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
 
 import click
 
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook.net.http_client import service_url_path
+from rollbook_cli.connection.api_client import ApiClient
+from rollbook_cli.diagnose.doctor.findings import ClusterFinding
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.fetching import fetch_instances_by_service, fetch_overrides, get_service_key
 from rollbook_cli.services.instance_selection import find_current_keys
 from rollbook_cli.services.traffic_warnings import format_delete_command, format_override_arguments
 from rollbook_common.api.nacos_clients import InstancePods
+from rollbook_common.api.responses import OverrideListed
 from rollbook_common.program.tables import make_visible
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_cli.diagnose.doctor.findings import ClusterFinding
-    from rollbook_common.api.responses import OverrideListed
 
 
 async def check_overrides(api: ApiClient) -> list[ClusterFinding]:

@@ -4,13 +4,13 @@ They connect to each port with the protocol that real clients use, so they also 
 problems.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy import aiohttp
 
 from rollbook.errors import Problem
 from rollbook.model import Entry
@@ -20,10 +20,7 @@ from rollbook_cli.diagnose.doctor.findings import CERTIFICATE_WARNING_DAYS, Find
 from rollbook_cli.diagnose.doctor.server import CONNECT_TIMEOUT, Server, is_listening
 from rollbook_common.api.rejections import PROBE_SERVICE
 from rollbook_common.program.wording import format_count
-
-if TYPE_CHECKING:
-    from rollbook.client import Client
-
+lazy from rollbook.client import Client
 
 _HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 _HTTP2_FRAME_HEADER_LENGTH: Final = 9
@@ -49,8 +46,6 @@ async def check_certificate(server: Server) -> Finding:
 
 
 def _make_client(server: Server) -> Client:
-    from rollbook.client import Client  # noqa: PLC0415  # keeps --help and completion fast
-
     scheme = "rollbooks" if server.is_encrypted else "rollbook"
     # A saved login is sent only to its own address, which also accepts sessions.
     port = server.port if server.is_stored else server.session_port
@@ -80,8 +75,6 @@ async def check_sessions(server: Server) -> Finding:
 
 async def check_udp(server: Server) -> Finding:
     """Subscribe like a Nacos 1.x client, register an instance, and wait for the resulting UDP push."""
-    import aiohttp  # noqa: PLC0415  # see open_http
-
     subject = "UDP"
     loop = asyncio.get_running_loop()
     try:

@@ -1,26 +1,19 @@
 """The checks of ``rollbook doctor`` for services that are down, are failing, or were never registered."""
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Iterator
 
 import click
 
-from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, ServiceKey
 from rollbook.net.http_client import make_scope_query, service_url_path
 from rollbook_cli.admin.namespaces import fetch_namespaces
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.diagnose.doctor.findings import MAX_LISTED, Finding, describe_silent_replicas
 from rollbook_common.api.failures import POD_PROBLEMS, Failure, FailureReport
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.private_instances import MISSING_NETWORK_ADVICE
 from rollbook_common.api.timeline import Suspects
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_cli.connection.api_client import ApiClient
 
 
 async def check_outages(api: ApiClient) -> AsyncIterator[Finding]:

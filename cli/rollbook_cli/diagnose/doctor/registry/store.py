@@ -1,24 +1,18 @@
 """The checks of ``rollbook doctor`` for the health of the store, its records, and their encryption."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
 
 import click
 
 from rollbook_cli.admin.cluster import fetch_replica_views
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.diagnose.doctor.findings import Finding
 from rollbook_cli.diagnose.doctor.registry.backups import check_backup_keys, check_records
 from rollbook_cli.diagnose.doctor.registry.encryption import check_encryption
 from rollbook_cli.diagnose.doctor.registry.installation import check_replicas
 from rollbook_common.api.cluster_view import ClusterView
+from rollbook_common.api.installation import BackupStatus, InstallationReport
 from rollbook_common.api.store_failures import EtcdSpace, get_store_advice
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from rollbook_cli.connection.api_client import ApiClient
-    from rollbook_common.api.installation import BackupStatus, InstallationReport
 
 
 async def check_store(api: ApiClient, installation: InstallationReport) -> AsyncIterator[Finding]:

@@ -4,10 +4,8 @@ Roles grant access to configurations and services. Each role has an ETag derived
 administrators can use ``If-Match`` to avoid overwriting each other's changes.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from aiohttp import web
@@ -24,8 +22,10 @@ from rollbook.model.limits import MAX_DESCRIPTION_LENGTH
 from rollbook.patterns import WILDCARD
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.api.declarations import schemas
+from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.dry_run import allow_dry_run
 from rollbook_registry.api.declarations.route_types import (
+    ParameterValues,
     RequestBody,
     ResponseSpec,
     Route,
@@ -34,7 +34,9 @@ from rollbook_registry.api.declarations.route_types import (
 from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core import role_records
-from rollbook_registry.auth.core.identity import ClientIdentity, Role, make_user_identity
+from rollbook_registry.auth.core.auth_records import AuthRecords
+from rollbook_registry.auth.core.config_access import ConfigAccess
+from rollbook_registry.auth.core.identity import ClientIdentity, PrivilegedAccounts, Role, make_user_identity
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     Grant,
@@ -43,17 +45,10 @@ from rollbook_registry.auth.core.role_records import (
     check_role_limits,
     check_role_name,
 )
+from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
+from rollbook_registry.auth.role_management import RoleService
 from rollbook_registry.storage.core.preconditions import IF_MATCH, Precondition, compute_etag
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.auth.core.auth_records import AuthRecords
-    from rollbook_registry.auth.core.config_access import ConfigAccess
-    from rollbook_registry.auth.core.identity import PrivilegedAccounts
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.auth.role_management import RoleService
 
 _MAX_ACCOUNT_LENGTH: Final = 317
 """The longest ``NAMESPACE/NAME`` of a service account: 63 characters, a slash, and 253 characters."""

@@ -1,27 +1,26 @@
 """The routes that end the caller's session, or all sessions of one person."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.api.responses import EndedSessions
 from rollbook_registry.api.declarations import schemas
+from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.parameters import make_boolean_parameter
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.declarations.route_types import (
+    ParameterValues,
+    ResponseSpec,
+    Route,
+    RouteParameter,
+)
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, MAX_EXTERNAL_NAME_LENGTH
 from rollbook_registry.auth.core.user_records import USERNAME_PATTERN
-from rollbook_registry.auth.session_management import ACCEPTED_NAMES, check_person_name
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.auth.session_management import SessionService
+from rollbook_registry.auth.logins import LoginService
+from rollbook_registry.auth.session_management import ACCEPTED_NAMES, SessionService, check_person_name
 
 NAME: Final = RouteParameter(
     name="name",

@@ -1,8 +1,6 @@
 """Routes for managing users, which are accounts that log in with a password."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -12,7 +10,9 @@ from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.api.responses import UserList, UserShown
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.declarations import schemas
+from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.route_types import (
+    ParameterValues,
     RequestBody,
     ResponseSpec,
     Route,
@@ -21,16 +21,12 @@ from rollbook_registry.api.declarations.route_types import (
 from rollbook_registry.api.http.accounts.roles import ROLE
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.auth.core.role_records import MAX_ROLES
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
+from rollbook_registry.auth.role_management import RoleService
+from rollbook_registry.auth.user_management import UserService
 from rollbook_registry.storage.core.preconditions import Precondition
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.role_management import RoleService
-    from rollbook_registry.auth.user_management import UserService
 
 _RoleNames = Annotated[
     list[Annotated[str, msgspec.Meta(extra_json_schema=ROLE.schema)]], msgspec.Meta(max_length=MAX_ROLES)

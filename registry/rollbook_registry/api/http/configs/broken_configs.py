@@ -1,20 +1,13 @@
 """The route that lists the configurations whose content no longer parses."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from aiohttp import web
 
 from rollbook_common.api.broken_configs import BrokenConfigs
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
 from rollbook_registry.api.http.configs.parameters_and_etags import READ_ERRORS
 from rollbook_registry.api.serving.middleware import make_json_response
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.config_center import ConfigCenter
 
 
 def make_broken_configs_route(center: ConfigCenter) -> Route:

@@ -1,9 +1,7 @@
 """Adds to a list of clients what is known about the health of their applications."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Sequence
 
 from rollbook.model.config_responses import (
     ADDRESS_EVIDENCE,
@@ -11,20 +9,14 @@ from rollbook.model.config_responses import (
     HEALTHY,
     TERMINATING,
     UNHEALTHY,
+    ListeningClient,
 )
 from rollbook.model.configs import POD_ID_PREFIX, PROCESS_ID_PREFIX
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.program.pacing import run_paced
-from rollbook_registry.configs.core.listener_reports import PodHealthReport
-from rollbook_registry.naming.reports.client_health import ClientOrigin, describe_clients
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from rollbook.model.config_responses import ListeningClient
-    from rollbook_registry.configs.core.listener_reports import ConfigClientState
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.reports.client_health import InstanceHealth
+from rollbook_registry.configs.core.listener_reports import ConfigClientState, PodHealthReport
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.naming.reports.client_health import ClientOrigin, InstanceHealth, describe_clients
 
 
 async def add_evidence(

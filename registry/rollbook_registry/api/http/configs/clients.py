@@ -3,14 +3,14 @@
 A replica tracks only its own clients, so the handlers query all replicas and merge their reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import msgspec
+from aiohttp import web
 
 from rollbook.model.config_responses import (
     UNHEALTHY,
@@ -23,7 +23,8 @@ from rollbook.model.configs import BETA, MAX_GRAY_IPS, ConfigKey
 from rollbook_common.api.config_delivery import DELIVERED, ConfigMismatch, ConfigMismatches
 from rollbook_common.program.pacing import paced, select_paced
 from rollbook_registry.api.declarations import parameters
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
 from rollbook_registry.api.http.configs.client_evidence import add_evidence
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     KEY_PARAMETERS,
@@ -33,26 +34,18 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.permissions import check_is_administrator
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.listener_reports import (
+    ConfigClientState,
+    ListeningReport,
+    PodHealthReport,
+)
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.incidents.usage import ServiceUsage
 from rollbook_registry.naming.model.service_filter import any_service
 from rollbook_registry.replication.client_reports import collect_reports
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from aiohttp import web
-
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.listener_reports import (
-        ConfigClientState,
-        ListeningReport,
-        PodHealthReport,
-    )
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.incidents.usage import ServiceUsage
-    from rollbook_registry.replication.replicator import Replication
+lazy from rollbook_registry.replication.replicator import Replication
 
 REPLICA_TIMEOUT: Final = 2.0
 """How long to wait for reports from the other replicas, in seconds."""

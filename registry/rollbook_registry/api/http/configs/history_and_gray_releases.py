@@ -4,10 +4,8 @@ Versions in the history are addressed by number. Versions that are currently bei
 name: ``formal`` for the regular version, and ``beta`` or ``tag_NAME`` for a gray release.
 """
 
-from __future__ import annotations
-
 import dataclasses
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -30,9 +28,16 @@ from rollbook.model.identifiers import (
 )
 from rollbook_common.configs.formats import select_format
 from rollbook_registry.api.declarations import schemas
+from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.dry_run import allow_dry_run
 from rollbook_registry.api.declarations.parameters import split_names
-from rollbook_registry.api.declarations.route_types import TEXT, ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.declarations.route_types import (
+    TEXT,
+    ParameterValues,
+    ResponseSpec,
+    Route,
+    RouteParameter,
+)
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     BASE_VERSION,
     DATA_ID,
@@ -53,18 +58,15 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
 )
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.audit import audit_as
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import FORMAL, GrayRule, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.core.write_preconditions import require_md5
 from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
+lazy from rollbook_common.configs.text_diff import make_config_diff
 
 _NUMBER_PATTERN: Final = "[1-9][0-9]{0,14}"
 _NUMBER_SCHEMA: Final = {"type": "string", "pattern": f"^{_NUMBER_PATTERN}$"}
@@ -358,8 +360,6 @@ class ConfigVersionsApi:
             values[FROM_DATA_ID] or key.data_id,
         )
         await self._authorize_reader(request, key, other)
-        from rollbook_common.configs.text_diff import make_config_diff  # noqa: PLC0415  # difflib is rarely needed
-
         async with self._diffs.take_turn():
             old, new = await self.find_sides(other, values[FROM], key, values[TO])
             difference = await run_in_worker(

@@ -1,8 +1,7 @@
 """Parameters, authorization, preconditions, and responses that the configuration routes share."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import msgspec
 
@@ -36,10 +35,12 @@ from rollbook.model.identifiers import (
 from rollbook.model.limits import CONTENT_LIMIT, MAX_CONFIG_BYTES
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.api.declarations import parameters, schemas
+from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.api.declarations.route_types import (
     TEXT,
     HttpReply,
+    ParameterValues,
     RequestBody,
     ResponseSpec,
     RouteParameter,
@@ -47,19 +48,13 @@ from rollbook_registry.api.declarations.route_types import (
 from rollbook_registry.auth.audit import present_record
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import WRITE
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import FORMAL, ConfigRecord
 from rollbook_registry.configs.core.write_preconditions import make_blind_conflict
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
 
 
 def make_config_info(key: ConfigKey, record: ConfigRecord) -> ConfigInfo:

@@ -1,16 +1,15 @@
 """Routes for proposing a change to a configuration, and for reviewing the proposal."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import web
 
 from rollbook.errors import missing_value
 from rollbook.model.config_responses import ConfigInfo, Proposal, ProposalInfo, ProposalList
-from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER
+from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, ConfigKey
+from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.parameters import NAMESPACE_FILTER, make_integer_parameter
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     BASE_VERSION,
     KEY_PARAMETERS,
@@ -28,14 +27,8 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
 )
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
-from rollbook_registry.configs.core.write_request import ConfigDetails
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.write_request import Author
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 
 BETA_VERSION: Final = make_integer_parameter(
     "beta_version",

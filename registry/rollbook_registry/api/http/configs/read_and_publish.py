@@ -5,11 +5,10 @@ therefore use standard conditional requests for caching and for safe updates. Th
 same URLs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
-from typing import TYPE_CHECKING, Annotated, Final
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -23,7 +22,7 @@ from rollbook.model.config_details import (
     MAX_TAGS,
 )
 from rollbook.model.config_responses import ConfigInfo, ConfigPage
-from rollbook.model.configs import CONFIG_TYPES, ENCRYPTED_DATA_KEY_HEADER, make_config_key
+from rollbook.model.configs import CONFIG_TYPES, ENCRYPTED_DATA_KEY_HEADER, ConfigKey, make_config_key
 from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
@@ -33,6 +32,7 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.patterns import WILDCARD, check_name_pattern
+from rollbook_common.net.http_fast_path import FastPathRequest
 from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body
@@ -40,6 +40,8 @@ from rollbook_registry.api.declarations.dry_run import allow_dry_run
 from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.api.declarations.route_types import (
     HttpReply,
+    ImmediateHandler,
+    ParameterValues,
     RequestBody,
     ResponseSpec,
     Route,
@@ -70,10 +72,13 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
 )
 from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES, check_json_size
 from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.serving.long_polls import has_disconnected
+from rollbook_registry.api.serving.long_polls import LongPolls, has_disconnected
 from rollbook_registry.api.serving.middleware import dump_json, make_json_response
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient, make_client_id
 from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.managed_configs import FORCED
@@ -83,18 +88,6 @@ from rollbook_registry.configs.core.write_preconditions import require_md5
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails, ConfigWrite
 from rollbook_registry.configs.core.write_validation import BATCH_LIMIT, MAX_WRITES
 from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted, search_gray_releases
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.declarations.route_types import ImmediateHandler, ParameterValues
-    from rollbook_registry.api.serving.long_polls import LongPolls
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-
 
 MAX_WRITES_BYTES: Final = 6 * MAX_CONFIG_BYTES + 256 * 1024
 """The body size limit for a batch. It allows for JSON escaping, which can expand a character to six bytes."""

@@ -1,8 +1,6 @@
 """The routes for the staged rollouts that the operator runs for ConfigMaps."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -17,8 +15,8 @@ from rollbook.model.configs import (
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_common.api.rollout_updates import MAX_CONFIGS_PER_UPDATE, RolloutPage, RolloutUpdate
 from rollbook_common.kubernetes.namespace_registration_rules import KUBERNETES_NAMESPACE_REGEX
-from rollbook_registry.api.declarations.api_request import decode_json_body
-from rollbook_registry.api.declarations.route_types import RequestBody, ResponseSpec, Route
+from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body
+from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     READ_ERRORS,
     WRITE_ERRORS,
@@ -29,13 +27,9 @@ from rollbook_registry.api.http.configs.read_and_publish import MAX_WRITES_BYTES
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.audit import audit_as, clean_text, get_audited_request
 from rollbook_registry.auth.core.permissions import check_is_operator
+from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.configs.core.write_validation import BATCH_LIMIT, MAX_NOTE_LENGTH
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.configs.config_center import ConfigCenter
 
 _AUDIT_ACTIONS: Final = {
     "running": "config.stage",

@@ -1,27 +1,27 @@
 """The route that searches the names, content and keys of configurations."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import unquote
+
+from aiohttp import web
 
 from rollbook.errors import bad_size, missing_value
 from rollbook.patterns import WILDCARD
 from rollbook_common.api.config_search import ConfigMatches
 from rollbook_registry.api.declarations import parameters
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import (
+    ParameterValues,
+    ResponseSpec,
+    Route,
+    RouteParameter,
+)
 from rollbook_registry.api.http.configs.read_and_publish import AFTER, GROUP_PATTERN
 from rollbook_registry.api.serving.middleware import make_json_response
+from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.content_search import ContentSearch
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.configs.config_center import ConfigCenter
 
 MATCHES_PER_PAGE: Final = 1000
 MAX_TEXT_LENGTH: Final = 500

@@ -1,18 +1,12 @@
 """Authorizes requests to write durable records."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import EPOCH_HEADER, KUBERNETES_NAMESPACE_HEADER
+from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.auth.core import permissions
-
-if TYPE_CHECKING:
-    from rollbook.model import EntryRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 
 class RecordAuthorizer:

@@ -1,8 +1,6 @@
 """Routes for listing namespaces and for setting their descriptions and quotas."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import msgspec
 from aiohttp import web
@@ -12,8 +10,11 @@ from rollbook.model.cluster_claim import CLAIM_NAMESPACE, CLUSTER_HEADER
 from rollbook_common.api.responses import Namespaces, NamespaceShown, PodAccess
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters
-from rollbook_registry.api.declarations.route_types import RequestBody, Route
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, Route
+from rollbook_registry.api.http.records.authorization import RecordAuthorizer
 from rollbook_registry.api.http.records.route_builders import Description, read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
 from rollbook_registry.api.serving.middleware import make_json_response
@@ -21,20 +22,13 @@ from rollbook_registry.api.serving.readable_namespaces import find_readable_name
 from rollbook_registry.api.serving.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.naming.model.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
-from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
 from rollbook_registry.naming.reports.namespaces import count_readable_usage
 from rollbook_registry.storage.core.preconditions import Precondition, compute_etag
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.api.http.records.authorization import RecordAuthorizer
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.discovery.record_writer import RecordWriter
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.record_service import RecordService
 
 _Quota = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_QUOTA})]
 

@@ -1,39 +1,34 @@
 """Routes for overriding instances, and for taking them offline and bringing them back online."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
+from rollbook.model import EntryRef, Instance
 from rollbook.model.limits import MAX_BODY_BYTES, check_length
 from rollbook.model.records import NACOS_OVERRIDE_REASON, check_override
 from rollbook_common.api.memberships import Memberships
 from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
 from rollbook_common.program.pacing import run_paced
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body, describe_limits
-from rollbook_registry.api.declarations.route_types import RequestBody, Route, RouteParameter
+from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, Route, RouteParameter
+from rollbook_registry.api.http.records.authorization import RecordAuthorizer
 from rollbook_registry.api.http.records.route_builders import Description, Metadata, read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter, read_precondition
+from rollbook_registry.discovery.override_writer import OverrideWriter
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.memberships import find_memberships
 from rollbook_registry.naming.state.effective_overrides import find_override_to_edit, is_in_effect
 from rollbook_registry.naming.state.pod_ownership import get_overridden_pod
 from rollbook_registry.storage.core.preconditions import compute_etag
-
-if TYPE_CHECKING:
-    from rollbook.model import EntryRef, Instance
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.api.http.records.authorization import RecordAuthorizer
-    from rollbook_registry.discovery.override_writer import OverrideWriter
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.record_service import RecordService
 
 _Weight = Annotated[float, msgspec.Meta(extra_json_schema=schemas.WEIGHT)]
 

@@ -1,36 +1,30 @@
 """Routes for persistent instances, and the forced removal of an instance."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook.model import EntryRef, Instance
+from rollbook.model.records import PersistentInstance
 from rollbook_common.api.responses import PersistentInstanceListed, PersistentInstances
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, Route
+from rollbook_registry.api.http.records.authorization import RecordAuthorizer
 from rollbook_registry.api.http.records.route_builders import read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
 from rollbook_registry.api.serving.service_access import find_service_filter, read_precondition
 from rollbook_registry.auth.audit import present_record
+from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
 from rollbook_registry.naming.state.effective_overrides import find_counterparts_to_delete
 from rollbook_registry.storage.core.preconditions import compute_etag
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model import EntryRef, Instance
-    from rollbook.model.records import PersistentInstance
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues, Route
-    from rollbook_registry.api.http.records.authorization import RecordAuthorizer
-    from rollbook_registry.discovery.record_writer import RecordWriter
-    from rollbook_registry.storage.core.record_kind import RecordChange
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.core.record_kind import RecordChange
+from rollbook_registry.storage.record_service import RecordService
 
 
 class PersistentInstancesApi:

@@ -1,9 +1,7 @@
 """Builds the read and write routes of durable records, and declares the field types that they share."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from aiohttp import web
@@ -12,10 +10,13 @@ from rollbook.model.limits import MAX_DESCRIPTION_LENGTH
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.dry_run import allow_dry_run
-from rollbook_registry.api.declarations.route_types import RequestBody, ResponseSpec, Route
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.declarations.route_types import ParameterValues, RouteParameter
+from rollbook_registry.api.declarations.route_types import (
+    ParameterValues,
+    RequestBody,
+    ResponseSpec,
+    Route,
+    RouteParameter,
+)
 
 Handler = Callable[[ApiRequest, "ParameterValues"], Awaitable[web.StreamResponse]]
 

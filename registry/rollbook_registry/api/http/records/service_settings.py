@@ -1,14 +1,13 @@
 """Routes for a service's settings, such as its protection threshold, health check, and load balancing."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook.model.balancing_settings import Balancing
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.records import (
     MAX_CONFIGURED_CLUSTERS,
@@ -19,24 +18,19 @@ from rollbook.model.records import (
     check_service_settings,
 )
 from rollbook.model.traffic_split import MAX_SUBSETS, Subset
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters, schemas
-from rollbook_registry.api.declarations.route_types import RequestBody, Route
-from rollbook_registry.api.http.records.authorization import is_operator_request
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, Route
+from rollbook_registry.api.http.records.authorization import RecordAuthorizer, is_operator_request
 from rollbook_registry.api.http.records.route_builders import Metadata, read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter, read_precondition
 from rollbook_registry.auth.audit import present_record
+from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.storage.core.preconditions import compute_etag
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.api.http.records.authorization import RecordAuthorizer
-    from rollbook_registry.discovery.record_writer import RecordWriter
-    from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.record_service import RecordService
 
 _Share = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": 1})]
 

@@ -1,13 +1,14 @@
 """Diagnostic routes: instance events, state explanations, drift, clients, and replica status."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 import msgspec
+from aiohttp import web
 
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.api.caller_shares import sort_caller_shares
@@ -26,37 +27,25 @@ from rollbook_common.api.responses import (
 from rollbook_common.api.split_callers import SplitCallers
 from rollbook_common.program.pacing import paced, run_paced
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
 from rollbook_registry.api.rejected_clients import merge_rejections
 from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.discovery.private_reports import describe_private_instances
 from rollbook_registry.naming.reports.drift import find_drifting_pods
 from rollbook_registry.naming.reports.dubbo_splits import check_dubbo_split
-from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE
+from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE, PastEvent
 from rollbook_registry.naming.reports.explanations import explain_instance
 from rollbook_registry.naming.state.pod_instances import find_other_servers, find_unconnected_pods
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
-from rollbook_registry.storage.encrypted_store import find_leftover_files
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from aiohttp import web
-
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.reports.event_history import PastEvent
-    from rollbook_registry.replication.replicator import Replication
-    from rollbook_registry.storage.encrypted_store import EncryptedStore
-    from rollbook_registry.transport.tls import ServerCertificateFiles
-
+from rollbook_registry.storage.encrypted_store import EncryptedStore, find_leftover_files
+from rollbook_registry.transport.tls import ServerCertificateFiles
+lazy from rollbook_registry.replication.replicator import Replication
 
 EVENT_LIMIT: Final = parameters.make_integer_parameter(
     "limit",

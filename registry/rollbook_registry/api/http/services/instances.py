@@ -7,16 +7,15 @@ have a ``make_*_handler`` variant for the fast path.
 The sidecar serves lookups at the same URLs as the registry.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model import Entry, Instance, ServiceCount, ServiceList, ServicePage, check_entry
+from rollbook.filters import InstanceFilter
+from rollbook.model import Entry, EntryRef, Instance, ServiceCount, ServiceList, ServicePage, check_entry
 from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
@@ -29,13 +28,25 @@ from rollbook.model.identifiers import (
 from rollbook.model.limits import MAX_BODY_BYTES, METADATA_LIMIT
 from rollbook.model.records import Check, PersistentInstance, validate_health_check
 from rollbook_common.api.responses import RegistrationResult
+from rollbook_common.net.http_fast_path import FastPathRequest
 from rollbook_common.program.pacing import select_paced
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body
 from rollbook_registry.api.declarations.dry_run import DRY_RUN, allow_dry_run
-from rollbook_registry.api.declarations.route_types import HttpReply, RequestBody, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import (
+    FastPathReply,
+    HttpReply,
+    ImmediateHandler,
+    ParameterValues,
+    RequestBody,
+    ResponseSpec,
+    Route,
+)
+from rollbook_registry.api.http.records.persistent_instances import PersistentInstancesApi
 from rollbook_registry.api.serving.json_stream import make_large_response
 from rollbook_registry.api.serving.list_cache import ServiceListCache
+from rollbook_registry.api.serving.long_polls import LongPolls
 from rollbook_registry.api.serving.middleware import (
     dump_json,
     make_json_response,
@@ -43,23 +54,10 @@ from rollbook_registry.api.serving.middleware import (
 from rollbook_registry.api.serving.service_access import find_service_filter
 from rollbook_registry.auth.audit import audit_as, get_audited_request, name_registrant, note_effect
 from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
-
-if TYPE_CHECKING:
-    from rollbook.filters import InstanceFilter
-    from rollbook.model import EntryRef
-    from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.declarations.route_types import (
-        FastPathReply,
-        ImmediateHandler,
-        ParameterValues,
-    )
-    from rollbook_registry.api.http.records.persistent_instances import PersistentInstancesApi
-    from rollbook_registry.api.serving.long_polls import LongPolls
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.catalog import Catalog
 
 MAX_SERVICE_PAGE_SIZE: Final = 1000
 """The maximum page size of ``GET /services``."""

@@ -1,30 +1,23 @@
 """The ``GET /instances`` route, which returns the instance lists of many services in one response."""
 
-from __future__ import annotations
+from collections.abc import Iterator
 
-from typing import TYPE_CHECKING
+from aiohttp import web
 
+from rollbook.filters import InstanceFilter
 from rollbook.model import ServiceList
+from rollbook.model.identifiers import ServiceKey
 from rollbook.patterns import Pattern
 from rollbook_common.program.pacing import run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
 from rollbook_registry.api.http.services.prometheus_targets import GROUP_PATTERN, SERVICE_PATTERN
 from rollbook_registry.api.serving.json_stream import send_json_array
 from rollbook_registry.api.serving.list_cache import ServiceListCache
 from rollbook_registry.api.serving.service_access import find_service_filter
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from aiohttp import web
-
-    from rollbook.filters import InstanceFilter
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
 
 
 class NamespaceInstancesApi:

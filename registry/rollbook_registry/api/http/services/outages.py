@@ -1,27 +1,20 @@
 """Routes that list and dismiss the services that are down."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgspec
 import structlog
 from aiohttp import web
 
 from rollbook_common.api.outages import OutageReport
 from rollbook_registry.api.declarations import parameters
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter
 from rollbook_registry.auth.audit import note_effect
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.discovery.outage_persistence import OutageFile
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.model.service_filter import any_service
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.discovery.outage_persistence import OutageFile
-    from rollbook_registry.discovery.registry import Registry
 
 log = structlog.get_logger("rollbook.registry")
 

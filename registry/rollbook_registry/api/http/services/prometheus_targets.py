@@ -4,13 +4,14 @@ During initial sync, most instances may still be missing. The route returns 503 
 because Prometheus keeps its existing targets when a refresh fails.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 import msgspec
+from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook.filters import InstanceFilter
 from rollbook.model import Instance
 from rollbook.model.identifiers import (
     DEFAULT_GROUP,
@@ -22,21 +23,18 @@ from rollbook.model.identifiers import (
 )
 from rollbook.patterns import WILDCARD, Pattern, check_group_pattern, check_service_pattern
 from rollbook_registry.api.declarations import parameters
-from rollbook_registry.api.declarations.route_types import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import (
+    ParameterValues,
+    ResponseSpec,
+    Route,
+    RouteParameter,
+)
 from rollbook_registry.api.serving.json_stream import send_json_array
 from rollbook_registry.api.serving.prometheus_formats import LABEL_PREFIX, TargetGroup, make_metadata_labels
 from rollbook_registry.api.serving.service_access import find_service_filter
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from aiohttp import web
-
-    from rollbook.filters import InstanceFilter
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 _BOOLEAN_LABELS: Final = {True: "true", False: "false"}
 

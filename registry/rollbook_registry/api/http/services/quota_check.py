@@ -3,9 +3,7 @@
 A dry run validates one write at a time, so it cannot detect that several writes together exceed a quota.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -16,21 +14,18 @@ from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
     NO_PORT,
+    ServiceKey,
     check_namespace,
     make_service_key,
 )
 from rollbook_common.program.pacing import paced, run_paced
 from rollbook_registry.api.declarations import schemas
-from rollbook_registry.api.declarations.route_types import RequestBody, ResponseSpec, Route
+from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.services.instances import ClusterField, IpField, MetadataField, PortField
 from rollbook_registry.auth.core import permissions
+from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.naming.model.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.declarations.api_request import ApiRequest
-    from rollbook_registry.api.declarations.route_types import ParameterValues
-    from rollbook_registry.discovery.record_writer import RecordWriter
 
 _NamespaceField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.NAMESPACE)]
 _GroupField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.GROUP)]

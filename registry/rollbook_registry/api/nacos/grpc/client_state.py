@@ -7,16 +7,19 @@ instances are removed immediately. If the connection ends in any other way, they
 the client registers them again over a new connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple, Protocol
 
 import structlog
 
+from rollbook import protocol
 from rollbook.errors import Problem, over_limit
+from rollbook.model import Entry
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, LeaseId, ServiceKey
+from rollbook.patterns import Pattern
+from rollbook_common.api.caller_shares import CallerShare
 from rollbook_common.api.split_callers import (
     FULL_SUPPORT,
     IGNORES_WEIGHTS,
@@ -27,14 +30,19 @@ from rollbook_common.api.split_callers import (
 from rollbook_common.nacos.messages import BRIDGE_USER_AGENT, JAVA_USER_AGENT
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_common.program.pacing import run_paced
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.client_kinds import ClientKind, find_client_kind
-from rollbook_registry.api.nacos.context import NacosSubscription
+from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_pushes import GrpcConfigListener
+from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher
+from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher
 from rollbook_registry.api.nacos.grpc.list_pushes import GrpcPushEncoder, PushId
+from rollbook_registry.api.nacos.relayed_pods import RelayedPod
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import check_cluster_filter
-from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
+from rollbook_registry.api.nacos.shares.planner import SharePlanner
+from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT, ConfigClient
 from rollbook_registry.discovery.bulk_writes import (
     MAX_ENTRIES_AT_ONCE,
     deregister_in_steps,
@@ -42,27 +50,11 @@ from rollbook_registry.discovery.bulk_writes import (
     release_soon,
 )
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import CONNECTION_LEASE_PREFIX, LeaseKind
-from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
 from rollbook_registry.naming.model.shared_networks import Machine, identify_caller
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from rollbook import protocol
-    from rollbook.model import Entry
-    from rollbook.patterns import Pattern
-    from rollbook_common.api.caller_shares import CallerShare
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher
-    from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher
-    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
-    from rollbook_registry.api.nacos.shares.planner import SharePlanner
-    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 log = structlog.get_logger("rollbook.nacos")
 

@@ -3,33 +3,27 @@
 They correspond to the handlers in ``com.alibaba.nacos.config.server.remote``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from rollbook.caches import bounded_cache
 from rollbook.errors import Problem, over_limit
-from rollbook.model.configs import BETA
+from rollbook.model.configs import BETA, ConfigKey
 from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import Pacer, paced
 from rollbook_common.program.pausable_computations import LISTENERS_PER_STEP, finish_steps
 from rollbook_registry.api.nacos import config_parameters
+from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
 from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher, ConfigWatches
+from rollbook_registry.api.nacos.grpc.instance_handlers import RequestHandler
+from rollbook_registry.api.nacos.relayed_pods import RelayedPod
 from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.shared_encodings import LARGE_CONTENT_BYTES
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
-    from rollbook_registry.api.nacos.grpc.instance_handlers import RequestHandler
-    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-
 
 CANCEL_WATCH: Final = "CANCEL_WATCH"
 

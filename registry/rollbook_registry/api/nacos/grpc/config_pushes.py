@@ -10,9 +10,8 @@ therefore repeated until the client has the current content. They must stop at t
 an up-to-date Python client makes it poll every 5 seconds until the next change.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -21,14 +20,10 @@ from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.nacos.messages import ConfigChangeNotify, encode_message
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.listener import ConfigListener
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 
 PUSH_TIMEOUT: Final = 10.0
 """Seconds to wait for an acknowledgment before dropping the subscription.

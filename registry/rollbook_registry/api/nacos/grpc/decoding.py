@@ -1,7 +1,5 @@
 """Decodes the messages of Nacos gRPC clients, within limits on their size."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from rollbook.errors import Problem

@@ -1,11 +1,10 @@
 """The conversion of errors into the responses of the Nacos gRPC API."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import msgspec
 
+from rollbook.errors import Problem
 from rollbook_common.nacos.messages import (
     GO_USER_AGENT,
     RESULT_FAILED,
@@ -20,10 +19,6 @@ from rollbook_common.nacos.messages import (
     NamingFuzzyWatchResponse,
 )
 from rollbook_registry.api.nacos import service_names
-
-if TYPE_CHECKING:
-    from rollbook.errors import Problem
-
 
 _ERROR_CODES: Final = {
     "bad_value": ErrorCode.BAD_REQUEST,

@@ -1,8 +1,7 @@
 """Fuzzy watches of configurations, which report when matching configurations are created or deleted."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from msgspec.structs import asdict
 
@@ -13,13 +12,9 @@ from rollbook.patterns import check_name_pattern, compile_wildcards
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import select_paced
 from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher, FuzzyWatches
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.records import VersionKey
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
 
 _CHANGE_TYPES: Final = {True: "ADD_CONFIG", False: "DELETE_CONFIG"}
 _KEY_SEPARATOR: Final = "+"

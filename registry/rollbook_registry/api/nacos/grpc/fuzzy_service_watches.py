@@ -4,9 +4,7 @@ They use the patterns, the search, and the events of native pattern subscription
 A service therefore appears with its first instance, and disappears when it is removed from the catalog.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import asdict
 
@@ -15,14 +13,12 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook.patterns import Pattern, make_pattern
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import run_paced, select_paced
+from rollbook_registry.api.nacos.context import NacosContext
+from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
 from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher, FuzzyWatches
 from rollbook_registry.api.nacos.service_names import GROUP_SEPARATOR
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
-    from rollbook_registry.auth.core.identity import ClientIdentity
 
 _CHANGE_TYPES: Final = {True: "ADD_SERVICE", False: "DELETE_SERVICE"}
 

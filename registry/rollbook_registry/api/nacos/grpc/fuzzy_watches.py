@@ -4,23 +4,17 @@ Pushes contain only names. Each push reports the current state, and the client i
 already knows. Acknowledgments are not tracked, because the client does a full resync every 3 minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, Protocol
 
 from rollbook.errors import bad_size, bad_value, over_limit
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, ServiceKey
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import paced, run_slice
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
-
+from rollbook_registry.auth.core.identity import ClientIdentity
 
 INITIAL_SYNC: Final = "FUZZY_WATCH_INIT_NOTIFY"
 INITIAL_SYNC_FINISHED: Final = "FINISH_FUZZY_WATCH_INIT_NOTIFY"

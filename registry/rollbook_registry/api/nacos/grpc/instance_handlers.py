@@ -3,39 +3,33 @@
 They correspond to the handlers in ``com.alibaba.nacos.naming.remote.rpc.handler``.
 """
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import msgspec
 
 from rollbook.errors import Problem, bad_value
+from rollbook.model import Entry, EntryRef
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import paced, run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.nacos import service_names
-from rollbook_registry.api.nacos.context import page_slice
+from rollbook_registry.api.nacos.context import NacosContext, page_slice
+from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
 from rollbook_registry.api.nacos.grpc.fuzzy_service_watches import ServiceWatches
 from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight, parse_existing_ref
+from rollbook_registry.api.nacos.service_info import ServiceInfoQuery
 from rollbook_registry.auth.audit import name_registrant
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.naming.state.pod_ownership import is_protected_from
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
-    from rollbook_registry.api.nacos.service_info import ServiceInfoQuery
-    from rollbook_registry.auth.core.identity import ClientIdentity
-
-    RequestHandler = Callable[..., Awaitable[messages.NacosResponse | bytes]]
+type RequestHandler = Callable[..., Awaitable[messages.NacosResponse | bytes]]
 
 REGISTER: Final = "registerInstance"
 DEREGISTER: Final = "deregisterInstance"

@@ -5,9 +5,8 @@ the list that it acknowledges. Nothing in a push is specific to one client, so i
 once for all subscribers with the same query.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -15,17 +14,11 @@ from rollbook import protocol
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, CompressedMessage, compress_message
 from rollbook_common.nacos.messages import NotifySubscriber, encode_message
-from rollbook_common.program.pausable_computations import finish_steps
-from rollbook_registry.api.nacos.service_info import digest_encoded_list
+from rollbook_common.program.pausable_computations import Steps, finish_steps
+from rollbook_registry.api.nacos.service_info import ServiceInfoCache, ServiceInfoQuery, digest_encoded_list
 from rollbook_registry.api.nacos.shares.plans import DEFAULT_AUDIENCE
 from rollbook_registry.discovery.subscriptions.list_frames import NEEDS_STEPS, FullListFrame
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.api.nacos.service_info import ServiceInfoCache, ServiceInfoQuery
-    from rollbook_registry.naming.model.shared_networks import Machine
+from rollbook_registry.naming.model.shared_networks import Machine
 
 MAX_COMPRESSED_AT_ONCE: Final = 256 * 1024
 """A longer list is compressed in steps. Compressing a list of this size takes between 1 and 10 ms."""

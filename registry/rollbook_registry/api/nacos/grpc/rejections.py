@@ -1,22 +1,16 @@
 """Builds the errors for Nacos gRPC clients, and records them for the metrics and for ``rollbook doctor``."""
 
-from __future__ import annotations
+from collections.abc import Callable
 
-from typing import TYPE_CHECKING
-
+from rollbook.errors import Problem
 from rollbook_common.nacos import messages
+from rollbook_common.nacos.messages import ErrorCode
+from rollbook_registry.api.nacos.context import NacosContext
+from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer
 from rollbook_registry.api.nacos.grpc.shared_connections import (
     make_shared_connection_error,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.errors import Problem
-    from rollbook_common.nacos.messages import ErrorCode
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer
-    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
+lazy from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 
 class Rejections:

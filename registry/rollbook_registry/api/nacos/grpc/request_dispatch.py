@@ -5,10 +5,9 @@ last token that it presented expires, the server terminates the stream but keeps
 client then reconnects, and repeats its registrations and subscriptions with its current token.
 """
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable, Mapping
 from itertools import product
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import structlog
@@ -16,8 +15,11 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.messages import ErrorCode
+from rollbook_common.nacos.payload import Payload
 from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos.audit_events import audit_grpc_request, track_grpc_request
+from rollbook_registry.api.nacos.context import NacosContext
+from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
 from rollbook_registry.api.nacos.grpc.config_handlers import ConfigRequestHandlers
 from rollbook_registry.api.nacos.grpc.decoding import (
     decode_large_body,
@@ -25,22 +27,14 @@ from rollbook_registry.api.nacos.grpc.decoding import (
 )
 from rollbook_registry.api.nacos.grpc.errors import make_error_response
 from rollbook_registry.api.nacos.grpc.instance_handlers import NamingRequestHandlers
+from rollbook_registry.api.nacos.grpc.rejections import Rejections
+from rollbook_registry.api.nacos.grpc.stream import NacosStream
+from rollbook_registry.api.nacos.relayed_pods import RelayedPod
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, CURRENT_IDENTITY, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import WRITE
-from rollbook_registry.auth.revocation import AccessEnd
+from rollbook_registry.auth.revocation import AccessEnd, Revocations
 from rollbook_registry.configs.config_center import make_configs_disabled_error
 from rollbook_registry.runtime.metrics import StaticCounter
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from rollbook_common.nacos.payload import Payload
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
-    from rollbook_registry.api.nacos.grpc.rejections import Rejections
-    from rollbook_registry.api.nacos.grpc.stream import NacosStream
-    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
-    from rollbook_registry.auth.revocation import Revocations
 
 log = structlog.get_logger("rollbook.nacos")
 

@@ -5,38 +5,32 @@ A client opens one HTTP/2 connection and one bidirectional stream. The stream st
 calls, which the server associates with the stream on the same connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import Final
 
 import structlog
 
 from rollbook_common.nacos.payload import PROTO_MODULE
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.waiting import wait_for_event
-from rollbook_registry.api.nacos.context import ConnectedClient
+from rollbook_registry.api.nacos.context import ConnectedClient, NacosContext, NacosSubscription
+from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
 from rollbook_registry.api.nacos.grpc.rejections import Rejections
 from rollbook_registry.api.nacos.grpc.request_dispatch import RequestDispatcher
 from rollbook_registry.api.nacos.grpc.stream import NacosStream
 from rollbook_registry.api.nacos.grpc.stream_table import StreamTable
 from rollbook_registry.api.nacos.grpc.unary_calls import UnaryCalls
 from rollbook_registry.auth.audit import note_effect
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.revocation import Revocations
+from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 from rollbook_registry.transport.grpc.methods import GrpcMethods
 from rollbook_registry.transport.grpc.port import GrpcPort
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Mapping
-
-    from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
-    from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.revocation import Revocations
-    from rollbook_registry.transport.connection_monitor import ConnectionMonitor
-    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
-    from rollbook_registry.transport.tls import ServerCertificateFiles
+from rollbook_registry.transport.tls import ServerCertificateFiles
+lazy from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 log = structlog.get_logger("rollbook.nacos")
 

@@ -6,17 +6,13 @@ SDKs of some languages share a connection within a process, so a client is rejec
 that it is a different process.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook.errors import Problem
 from rollbook_common.nacos.messages import GO_USER_AGENT, JAVA_USER_AGENT
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer
-    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
+from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer
+lazy from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 _SDKS_THAT_NEVER_SHARE: Final = (JAVA_USER_AGENT, GO_USER_AGENT)
 _PYTHON_3_OR_LATER: Final = re.compile(r"Nacos-Python-Client:v(?![012]\.)")

@@ -1,18 +1,13 @@
 """Detects Nacos gRPC clients that have stopped responding without closing their connections."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from rollbook_common.nacos import messages
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
-    from rollbook_registry.api.nacos.grpc.stream import NacosStream
-    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
+from rollbook_registry.api.nacos.context import NacosContext
+from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
+from rollbook_registry.api.nacos.grpc.stream import NacosStream
+lazy from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 STALL_THRESHOLD: Final = 3.0
 """A gap of this many seconds between silence checks indicates that this process has stalled.

@@ -1,34 +1,27 @@
 """The bidirectional stream of a Nacos gRPC client, which carries pushes and their acknowledgments."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Hashable
+from typing import Final, Protocol
 
+import msgspec
 import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.grpc.status import GrpcStatus
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.payload import InvalidPayload
+from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
 from rollbook_registry.api.nacos.grpc.decoding import (
     decode_request_body,
     decode_stream_message,
 )
-from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
-
-    import msgspec
-
-    from rollbook_common.grpc.framing import GrpcCall
-    from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
-    from rollbook_registry.auth.core.identity import ClientIdentity, Role
-    from rollbook_registry.auth.revocation import CredentialWatch
-    from rollbook_registry.configs.core.listener import ConfigListener
-    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
-    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, ClientIdentity, Role
+from rollbook_registry.auth.revocation import CredentialWatch
+from rollbook_registry.configs.core.listener import ConfigListener
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
+lazy from rollbook_common.grpc.framing import GrpcCall
+lazy from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 log = structlog.get_logger("rollbook.nacos")
 

@@ -1,22 +1,23 @@
 """Sets up Nacos gRPC streams, and removes or keeps a client's instances when its stream closes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from rollbook.errors import Problem, over_limit
+from rollbook.model.identifiers import LeaseId
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.payload import InvalidPayload
 from rollbook_registry.api.nacos.config_parameters import make_config_client
+from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
 from rollbook_registry.api.nacos.grpc.decoding import (
     decode_request_body,
     decode_stream_message,
 )
+from rollbook_registry.api.nacos.grpc.rejections import Rejections
 from rollbook_registry.api.nacos.grpc.shared_connections import (
     is_other_host,
     needs_own_connection,
@@ -24,17 +25,12 @@ from rollbook_registry.api.nacos.grpc.shared_connections import (
 from rollbook_registry.api.nacos.grpc.silent_clients import SilenceDetector
 from rollbook_registry.api.nacos.grpc.stream import NacosStream
 from rollbook_registry.api.nacos.relayed_pods import get_relayed_pod
+from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.discovery.bulk_writes import release_soon
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.runtime.availability import OutOfService
-
-if TYPE_CHECKING:
-    from rollbook.model.identifiers import LeaseId
-    from rollbook_common.grpc.framing import GrpcCall
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.grpc.rejections import Rejections
-    from rollbook_registry.auth.revocation import Revocations
-    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
+lazy from rollbook_common.grpc.framing import GrpcCall
+lazy from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 log = structlog.get_logger("rollbook.nacos")
 

@@ -4,31 +4,27 @@ Failed requests are reported in Nacos response messages. A call fails with a gRP
 rejects a second client on a connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.messages import ErrorCode
 from rollbook_common.nacos.payload import InvalidPayload, Payload, decode_payload
+from rollbook_registry.api.nacos.context import NacosContext
+from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
 from rollbook_registry.api.nacos.grpc.errors import make_error_response
+from rollbook_registry.api.nacos.grpc.rejections import Rejections
+from rollbook_registry.api.nacos.grpc.request_dispatch import RequestDispatcher
 from rollbook_registry.api.nacos.grpc.shared_connections import (
     explain_missing_setup,
     is_other_host,
     needs_own_connection,
 )
-
-if TYPE_CHECKING:
-    from rollbook_common.grpc.framing import GrpcCall
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
-    from rollbook_registry.api.nacos.grpc.rejections import Rejections
-    from rollbook_registry.api.nacos.grpc.request_dispatch import RequestDispatcher
-    from rollbook_registry.api.nacos.grpc.stream import NacosStream
-    from rollbook_registry.api.nacos.grpc.stream_table import StreamTable
-    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
+from rollbook_registry.api.nacos.grpc.stream import NacosStream
+from rollbook_registry.api.nacos.grpc.stream_table import StreamTable
+lazy from rollbook_common.grpc.framing import GrpcCall
+lazy from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 SETUP_REQUEST_WAIT: Final = 1.0
 """Seconds that a unary call waits for the connection setup to finish, since the two can race."""

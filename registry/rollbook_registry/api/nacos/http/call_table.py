@@ -1,19 +1,13 @@
 """The routing table of the Nacos HTTP API, which maps each method and path under ``/nacos`` to a handler."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.nacos.http.clients import ClientHandlers
-    from rollbook_registry.api.nacos.http.health_and_switches import ServerStateHandlers
-    from rollbook_registry.api.nacos.http.instances import InstanceHandlers
-    from rollbook_registry.api.nacos.http.namespaces import NamespaceHandlers
-    from rollbook_registry.api.nacos.http.roles import RoleHandlers
-    from rollbook_registry.api.nacos.http.services import ServiceHandlers
-    from rollbook_registry.api.nacos.http.users import UserHandlers
+from rollbook_registry.api.nacos.http.clients import ClientHandlers
+from rollbook_registry.api.nacos.http.health_and_switches import ServerStateHandlers
+from rollbook_registry.api.nacos.http.instances import InstanceHandlers
+from rollbook_registry.api.nacos.http.namespaces import NamespaceHandlers
+from rollbook_registry.api.nacos.http.roles import RoleHandlers
+from rollbook_registry.api.nacos.http.services import ServiceHandlers
+from rollbook_registry.api.nacos.http.users import UserHandlers
 
 
 def _public(handler: Handler) -> NacosCall:

@@ -4,21 +4,16 @@ Frequent requests, such as heartbeats and lookups, also have fast-path handlers 
 fast-path handler can return ``None`` to pass a request on to the regular handler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from rollbook.model import Entry
 from rollbook.model.limits import MAX_BODY_BYTES
-from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_registry.api.declarations.route_types import FastPathReply, HttpReply
+from rollbook_registry.api.nacos.http.parameters import Parameters
 from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
 from rollbook_registry.auth.core.identity import ClientIdentity
-
-if TYPE_CHECKING:
-    from rollbook.model import Entry
-    from rollbook_registry.api.declarations.route_types import FastPathReply
-    from rollbook_registry.api.nacos.http.parameters import Parameters
 
 Handler = Callable[[RequestContext], Any]
 """A regular handler, which can be synchronous or asynchronous.

@@ -4,28 +4,20 @@ As in Nacos, a gRPC client is identified by its connection, and an HTTP client b
 registered or subscribed with.
 """
 
-from __future__ import annotations
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
+from aiohttp import web
 
-from rollbook.model.identifiers import format_url_host
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import LeaseId, ServiceKey, format_url_host
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.response_formats import TEXT
+from rollbook_registry.api.nacos.http.parameters import Parameters
+from rollbook_registry.api.nacos.http.response_formats import TEXT, RequestContext
 from rollbook_registry.naming.model.leases import HTTP_LEASE_PREFIX
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
-
-    from aiohttp import web
-
-    from rollbook.model import EntryRef
-    from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
-    from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-
 
 EPHEMERAL_SUFFIX: Final = "#true"
 PERSISTENT_SUFFIX: Final = "#false"

@@ -3,16 +3,11 @@
 Every error has an HTTP status and a message. Versions 2 and 3 add a numeric code and a fixed summary.
 """
 
-from __future__ import annotations
-
 import enum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from rollbook.errors import Problem
 from rollbook_registry.api.nacos import service_names
-
-if TYPE_CHECKING:
-    from rollbook.errors import Problem
-
 
 MAX_ERROR_LENGTH: Final = 2048
 """Longer messages are truncated. Many Nacos messages quote the input, which can be several MiB long."""

@@ -4,29 +4,23 @@ Many of the reported fields have no Rollbook equivalent. They have fixed values 
 Nacos can parse the responses.
 """
 
-from __future__ import annotations
+from collections.abc import Callable
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
+from aiohttp import web
 
 from rollbook.errors import bad_value
 from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_registry.api.nacos.context import NacosContext
+from rollbook_registry.api.nacos.http.clients import ClientHandlers
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
-from rollbook_registry.api.nacos.http.response_formats import TEXT, V1
+from rollbook_registry.api.nacos.http.response_formats import TEXT, V1, RequestContext
 from rollbook_registry.api.serving.prometheus_formats import make_metrics_response
+from rollbook_registry.api.settings import ApiSettings
 from rollbook_registry.auth.audit import note_effect
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from aiohttp import web
-
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.http.clients import ClientHandlers
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.api.settings import ApiSettings
-    from rollbook_registry.runtime.metrics import MetricsRegistry
+from rollbook_registry.runtime.metrics import MetricsRegistry
 
 NACOS_VERSION: Final = "2.5.1"
 """The Nacos version that the registry emulates. Tools use it to decide which endpoints to call."""

@@ -11,29 +11,23 @@ override through the native API therefore keeps it from expiring. If the edit on
 ``online`` restores the reason, and the override can expire again.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 import msgspec
 import structlog
 
 from rollbook.errors import Problem, over_limit
-from rollbook.model import check_metadata
+from rollbook.model import EntryRef, check_metadata
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_common.program.pacing import paced
+from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.instance_normalization import normalize_timings
 from rollbook_registry.auth.audit import audit_as
 from rollbook_registry.naming.model.merge import group_key
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.state.pod_ownership import select_override
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rollbook.model import EntryRef
-    from rollbook_registry.api.nacos.context import NacosContext
 
 log = structlog.get_logger("rollbook.nacos")
 

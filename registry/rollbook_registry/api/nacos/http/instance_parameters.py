@@ -4,13 +4,12 @@ Requests from one application usually differ only in the address, port, and serv
 extracts those three parameters from the query string and caches the parsed form of everything else.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
+from rollbook.model import Entry
 from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
@@ -25,12 +24,9 @@ from rollbook_registry.api.nacos.http.parameters import (
     decode_percent,
     parse_port_parameter,
 )
+from rollbook_registry.api.nacos.http.response_formats import V1Codec
 from rollbook_registry.api.nacos.instance_normalization import InstanceInput
 from rollbook_registry.api.nacos.service_names import parse_service_key
-
-if TYPE_CHECKING:
-    from rollbook.model import Entry
-    from rollbook_registry.api.nacos.http.response_formats import V1Codec
 
 _INSTANCE_PARAMETERS: Final = ("ip", "port", "serviceName")
 """The parameters that vary between the instances of one application."""

@@ -5,38 +5,44 @@ operator or a sidecar has registered. ``naming/state/pod_ownership.py`` decides 
 that a pod's application has registered.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import structlog
 
 from rollbook.errors import Problem, bad_size
-from rollbook.model import HEARTBEAT_INTERVAL_KEY, EntryRef
+from rollbook.model import HEARTBEAT_INTERVAL_KEY, Entry, EntryRef, Instance
 from rollbook.model.identifiers import (
     NO_PORT,
+    LeaseId,
     ServiceKey,
     format_instance_key,
     unmap_ipv4,
 )
+from rollbook.model.records import PersistentInstance
 from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
 from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.client_kinds import find_client_kind
+from rollbook_registry.api.nacos.context import NacosContext
+from rollbook_registry.api.nacos.http.call_types import PreparedCall
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches
+from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_entry
-from rollbook_registry.api.nacos.http.parameters import parse_nacos_metadata
-from rollbook_registry.api.nacos.http.response_formats import V1
+from rollbook_registry.api.nacos.http.parameters import Parameters, parse_nacos_metadata
+from rollbook_registry.api.nacos.http.response_formats import V1, RequestContext, V1Codec
 from rollbook_registry.api.nacos.instance_normalization import (
     InstanceInput,
     clamp_weight,
     normalize_ip,
     parse_existing_ref,
 )
+from rollbook_registry.api.nacos.relayed_pods import RelayedPod
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import (
     GROUP_SEPARATOR,
@@ -44,12 +50,14 @@ from rollbook_registry.api.nacos.service_names import (
     parse_cluster_name,
     parse_service_key,
 )
+from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
 from rollbook_registry.auth.audit import audit_as, name_registrant, note_effect
 from rollbook_registry.auth.core.config_access import READ
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.naming.model.events import EventReason
-from rollbook_registry.naming.model.leases import http_lease_id
+from rollbook_registry.naming.model.leases import LeaseEntry, http_lease_id
 from rollbook_registry.naming.model.metadata_size import metadata_size
+from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.model.registrants import POD_PREFIX
 from rollbook_registry.naming.model.shared_networks import Machine, identify_caller
 from rollbook_registry.naming.state.pod_ownership import (
@@ -57,24 +65,6 @@ from rollbook_registry.naming.state.pod_ownership import (
     is_protected_from,
     make_outsider_error,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model import Entry, Instance
-    from rollbook.model.identifiers import LeaseId
-    from rollbook.model.records import PersistentInstance
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.http.call_types import PreparedCall
-    from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches
-    from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
-    from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
-    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
-    from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.model.leases import LeaseEntry
-    from rollbook_registry.naming.model.record_kinds import Override
 
 log = structlog.get_logger("rollbook.nacos")
 

@@ -4,10 +4,9 @@ Rollbook namespaces do not need to be created, but scripts written for Nacos cre
 stores a record with the namespace's title and description. Quotas can be changed only through the native API.
 """
 
-from __future__ import annotations
-
 import uuid
-from typing import TYPE_CHECKING, Any, Final
+from collections import Counter
+from typing import Any, Final
 
 import msgspec
 
@@ -15,18 +14,13 @@ from rollbook.errors import Problem
 from rollbook.model import identifiers, limits
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.response_formats import V1
+from rollbook_registry.api.nacos.http.response_formats import V1, RequestContext
 from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.model.record_kinds import Namespace
-
-if TYPE_CHECKING:
-    from collections import Counter
-
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
 
 MAX_NAMED_NAMESPACES: Final = 1000
 """Maximum number of namespace records, enforced here because this API can be open to any client."""

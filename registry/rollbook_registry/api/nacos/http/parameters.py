@@ -5,26 +5,20 @@ once, the first value wins, and the query string takes precedence over the form.
 ignored.
 """
 
-from __future__ import annotations
-
 import math
 import re
+from collections.abc import Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import MAX_PORT, NO_PORT
+from rollbook.model.identifiers import MAX_PORT, NO_PORT, ServiceKey
 from rollbook.model.limits import ACCEPTED_METADATA, MAX_METADATA_BYTES, MAX_WEIGHT
 from rollbook.model.name_caches import cache_names
 from rollbook_registry.api.nacos import lenient_json, service_names
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
 from rollbook_registry.api.percent_encoding import decode_form_value
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook.model.identifiers import ServiceKey
 
 FORM_CONTENT_TYPE: Final = "application/x-www-form-urlencoded"
 

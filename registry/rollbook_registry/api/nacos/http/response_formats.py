@@ -5,26 +5,20 @@ The versions also differ in how they parse booleans and report missing parameter
 differences, so that one handler can serve all versions.
 """
 
-from __future__ import annotations
-
 import html
+from collections.abc import Iterable
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
+from aiohttp import web
 
 from rollbook_registry.api.declarations.route_types import JSON, HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.parameters import Parameters
+from rollbook_registry.api.nacos.relayed_pods import RelayedPod
 from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from aiohttp import web
-
-    from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
-    from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.core.identity import ClientIdentity
 
 TEXT: Final = "text/plain;charset=UTF-8"
 

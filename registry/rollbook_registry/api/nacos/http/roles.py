@@ -7,18 +7,19 @@ members are the users who have the administrator flag. Nacos has no action for `
 grant is listed, checked, and deleted as ``r``.
 """
 
-from __future__ import annotations
-
 import functools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
 
 import msgspec
+from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_common.nacos.permission_resources import ADMINISTRATOR_ROLE, NAMING, parse_resource
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.response_formats import RequestContext
 from rollbook_registry.api.nacos.http.users import (
     ignore_unknown_names,
     make_page,
@@ -37,15 +38,8 @@ from rollbook_registry.auth.core.role_records import (
     is_built_in,
     strip_resource,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from aiohttp import web
-
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.auth.role_management import RoleService
-    from rollbook_registry.auth.user_management import UserService
+from rollbook_registry.auth.role_management import RoleService
+from rollbook_registry.auth.user_management import UserService
 
 _Permission = Grant | ServiceGrant
 

@@ -7,25 +7,27 @@ These endpoints are omitted from ``/openapi.json`` because they follow Nacos con
 parameters and use the Nacos error formats.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import re
 import time
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import format_url_host
+from rollbook.model.identifiers import ServiceKey, format_url_host
 from rollbook.model.limits import METADATA_LIMIT, request_too_large
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
-from rollbook_registry.api.declarations.route_types import JSON, HttpReply
+from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
+from rollbook_registry.api.declarations.route_types import JSON, FastPathReply, HttpReply
 from rollbook_registry.api.nacos.audit_events import RELOAD_CALL, describe_http_call
+from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.call_table import make_call_table
+from rollbook_registry.api.nacos.http.call_types import FormHandler, NacosCall, PreparedCall
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
 from rollbook_registry.api.nacos.http.configs.call_table import make_config_calls
 from rollbook_registry.api.nacos.http.configs.zip_uploads import read_upload
@@ -36,7 +38,7 @@ from rollbook_registry.api.nacos.http.instance_parameters import read_instance_q
 from rollbook_registry.api.nacos.http.instances import InstanceHandlers, list_named_addresses
 from rollbook_registry.api.nacos.http.namespaces import NamespaceHandlers
 from rollbook_registry.api.nacos.http.parameters import Parameters, is_form_content
-from rollbook_registry.api.nacos.http.response_formats import RequestContext, encode_json, find_codec
+from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec, encode_json, find_codec
 from rollbook_registry.api.nacos.http.roles import RoleHandlers
 from rollbook_registry.api.nacos.http.services import ServiceHandlers
 from rollbook_registry.api.nacos.http.users import UserHandlers
@@ -44,6 +46,9 @@ from rollbook_registry.api.nacos.http.v3_admin import make_admin_calls, make_uns
 from rollbook_registry.api.nacos.http.v3_console import STATE_PATH, make_console_calls
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod, get_relayed_pod
 from rollbook_registry.api.nacos.service_names import grouped_service_name
+from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
+from rollbook_registry.api.serving.fast_path import FastPathCallable
+from rollbook_registry.api.serving.long_polls import LongPolls
 from rollbook_registry.api.serving.middleware import (
     CONTEXT_KEY,
     ERROR_ENCODERS_KEY,
@@ -58,6 +63,7 @@ from rollbook_registry.auth.core.identity import (
     ANONYMOUS_NACOS_CLIENT,
     CURRENT_IDENTITY,
     REFUSED_NACOS_CLIENT,
+    ClientIdentity,
     Role,
 )
 from rollbook_registry.auth.core.nacos_token_extraction import (
@@ -65,27 +71,13 @@ from rollbook_registry.auth.core.nacos_token_extraction import (
     extract_access_token,
     format_nacos_auth_error,
 )
+from rollbook_registry.auth.logins import LoginService
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator, find_basic_credentials
+from rollbook_registry.auth.role_management import RoleService
 from rollbook_registry.configs.config_center import make_configs_disabled_error
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
+from rollbook_registry.runtime.metrics import MetricsRegistry
 from rollbook_registry.transport.http_connection import get_connection
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
-    from rollbook_registry.api.declarations.route_types import FastPathReply
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.http.call_types import FormHandler, NacosCall, PreparedCall
-    from rollbook_registry.api.nacos.http.response_formats import V1Codec
-    from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
-    from rollbook_registry.api.serving.fast_path import FastPathCallable
-    from rollbook_registry.api.serving.long_polls import LongPolls
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.auth.role_management import RoleService
-    from rollbook_registry.runtime.metrics import MetricsRegistry
 
 CONSOLE_PATHS: Final = ("", "/index.html")
 """The paths of the Nacos console. Scripts request them to check that the server is running."""

@@ -7,18 +7,19 @@ Every paged list is sorted, because a client can read each page from a different
 services and instances in the order in which they received them.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
 from urllib.parse import unquote_plus
 
 import msgspec
+from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook.model import check_metadata, identifiers
-from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE, NO_PORT
+from rollbook.model import Instance, check_metadata, identifiers
+from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE, NO_PORT, ServiceKey
 from rollbook.model.protect_threshold import reaches_threshold
 from rollbook.model.records import (
+    Check,
     ClusterSettings,
     ServiceSettings,
     check_cluster_settings,
@@ -27,27 +28,16 @@ from rollbook.model.records import (
 from rollbook_common.program.pacing import run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.nacos import lenient_json
+from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
-from rollbook_registry.api.nacos.http.response_formats import V1
+from rollbook_registry.api.nacos.http.parameters import Parameters, parse_nacos_boolean
+from rollbook_registry.api.nacos.http.response_formats import V1, RequestContext
+from rollbook_registry.api.nacos.service_info import HostInfo
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
 from rollbook_registry.api.serving.prometheus_formats import TargetGroup, make_metadata_labels
 from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.model.services import Service
 from rollbook_registry.storage.core.preconditions import Precondition
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from aiohttp import web
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import Check
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.api.nacos.service_info import HostInfo
-    from rollbook_registry.naming.model.services import Service
 
 NO_SELECTOR: Final = {"type": "none", "contextType": "NONE"}
 

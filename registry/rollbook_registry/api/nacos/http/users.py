@@ -4,28 +4,21 @@ These handlers only translate requests and errors. Passwords and permissions are
 `LoginService` and `UserService`.
 """
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_registry.api.declarations.route_types import JSON, HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.response_formats import V1, encode_json
+from rollbook_registry.api.nacos.http.parameters import Parameters
+from rollbook_registry.api.nacos.http.response_formats import V1, RequestContext, encode_json
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.login_lifetimes import POD_LOGIN_TTL
 from rollbook_registry.auth.core.nacos_token_extraction import format_nacos_auth_error
-from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN, LoginResult
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.auth.logins import LoginService
+from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN, LoginResult, LoginService
 
 _HAS_ADMIN: Final = "have admin user cannot use it"
 """Copied from Nacos, which returns it in ``data`` in v1 and in ``message`` in v3. Rollbook sets both."""

@@ -4,34 +4,26 @@ Each call is derived from its v1 or v2 equivalent in the routing table, so that 
 Only reads need their own handlers, because Nacos 3 has changed their response formats.
 """
 
-from __future__ import annotations
-
 import inspect
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
-from rollbook.model.identifiers import DEFAULT_CLUSTER
+from aiohttp import web
+
+from rollbook.model import Instance
+from rollbook.model.identifiers import DEFAULT_CLUSTER, ServiceKey
 from rollbook_common.program.pacing import run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
-from rollbook_registry.api.nacos.http.call_types import NacosCall
+from rollbook_registry.api.nacos.context import NacosContext
+from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
 from rollbook_registry.api.nacos.http.configs.pagination import make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, V1
+from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, V1, RequestContext
 from rollbook_registry.api.nacos.http.services import HEALTH_CHECK_TYPES, NO_SELECTOR, ServiceHandlers
 from rollbook_registry.api.nacos.instance_normalization import normalize_ip
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from aiohttp import web
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.http.call_types import Handler
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.api.nacos.service_info import HostInfo
-    from rollbook_registry.naming.model.services import Service
+from rollbook_registry.api.nacos.service_info import HostInfo
+from rollbook_registry.naming.model.services import Service
 
 _UNCHANGED_CALLS: Final = (
     "POST /v2/ns/service",

@@ -3,18 +3,13 @@
 Each call is derived from its equivalent in the management API, so that it has the same authorization.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.response_formats import V1
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
+from rollbook_registry.api.nacos.http.response_formats import V1, RequestContext
 
 STATE_PATH: Final = "/v3/console/server/state"
 

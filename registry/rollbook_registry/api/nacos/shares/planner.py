@@ -1,25 +1,20 @@
 """Keeps the share plans up to date, and publishes a new version of a service when its plan is outdated."""
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Callable
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from rollbook.model import Instance
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.caller_shares import CallerShare, ShareReason
 from rollbook_common.nacos.split_weights import DUBBO_REVISION_KEY
 from rollbook_common.program.pacing import run_and_measure
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.api.nacos.shares.plans import DEFAULT_AUDIENCE, Audience, SharePlan
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.model.services import Service
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.naming.model.services import Service
 
 CHECK_INTERVAL: Final = 1.0
 MAX_CPU_SHARE: Final = 0.05

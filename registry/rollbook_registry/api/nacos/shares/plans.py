@@ -1,12 +1,11 @@
 """Computes the factors that scale each instance's share of traffic, for one version of a service."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from rollbook.model.identifiers import NO_PORT
+from rollbook.model import Instance
+from rollbook.model.identifiers import NO_PORT, InstanceKey
 from rollbook.model.traffic_split import divide_traffic
 from rollbook_common.api.caller_shares import ShareReason
 from rollbook_common.nacos.split_weights import (
@@ -18,15 +17,11 @@ from rollbook_common.nacos.split_weights import (
 from rollbook_registry.api.nacos.shares.repeated_entries import compute_max_entries
 from rollbook_registry.api.nacos.shares.slow_start import compute_slow_start, find_ready_time
 from rollbook_registry.api.nacos.shares.zone_factors import ZonePreference, ZoneSupply, choose_zone_factors
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.merge import group_key, merge_entries
 from rollbook_registry.naming.model.overrides import instance_ref
-
-if TYPE_CHECKING:
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.pod_placements import Placement
-    from rollbook_registry.naming.model.services import Service
+from rollbook_registry.naming.model.pod_placements import Placement
+from rollbook_registry.naming.model.services import Service
 
 MAX_REMEMBERED_PODS: Final = 50_000
 

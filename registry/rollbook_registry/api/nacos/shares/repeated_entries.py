@@ -14,30 +14,27 @@ Switching the caller to a weighted load balancer instead would also change how i
 split, and would not work with Ribbon.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 
-from rollbook.model.identifiers import NO_PORT
-from rollbook.model.traffic_split import compute_shares, find_subset
+from rollbook.model import Instance
+from rollbook.model.identifiers import NO_PORT, InstanceKey
+from rollbook.model.traffic_split import Subset, compute_shares, find_subset
 from rollbook_common.nacos.split_weights import (
     is_dubbo_provider,
     make_repeatable,
     mark_copies,
     read_registered_weight,
 )
-from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, sort_in_steps, split_into_steps
+from rollbook_common.program.pausable_computations import (
+    ITEMS_PER_STEP,
+    Steps,
+    sort_in_steps,
+    split_into_steps,
+)
 from rollbook_registry.naming.model.metadata_size import metadata_size
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook.model.traffic_split import Subset
-    from rollbook_common.program.pausable_computations import Steps
 
 RELATIVE_ERROR: Final = 0.05
 ABSOLUTE_ERROR: Final = 0.01

@@ -4,19 +4,14 @@ The time at which a pod became ready comes from Kubernetes. All replicas therefo
 and restarting the registry or the operator does not restart a pod's warm-up.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey
 from rollbook_common.kubernetes.pods import READY_AT_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import InstanceKey
-    from rollbook_registry.naming.state.entry_groups import EntryGroups
+from rollbook_registry.naming.state.entry_groups import EntryGroups
 
 STEPS: Final = (1 / 8, 1 / 4, 1 / 2)
 """A new pod's factor in each third of the slow start period. Each step requires one push to the callers."""

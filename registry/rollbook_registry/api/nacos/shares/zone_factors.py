@@ -9,14 +9,10 @@ The result must depend only on the arguments. If it depended on earlier results,
 replicas could disagree.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 
 from rollbook_common.api.caller_shares import ShareReason
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 MAX_FACTOR: Final = 16
 """With three equal zones, this factor keeps 89% of the calls local.

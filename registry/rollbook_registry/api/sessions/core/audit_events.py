@@ -1,15 +1,11 @@
 """Audits denied session messages. All changes that a session is allowed to make are routine."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rollbook import protocol
+from rollbook.errors import Problem
 from rollbook_registry.auth.audit import AuditedRequest
-
-if TYPE_CHECKING:
-    from rollbook.errors import Problem
-    from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.core.identity import ClientIdentity
 
 MESSAGE_ACTIONS: Final[dict[type, str]] = {
     protocol.Attach: "instance.register",

@@ -1,21 +1,15 @@
 """Determines who is behind a session, from its credentials and from the header that describes the client."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 from urllib.parse import parse_qsl
 
 from rollbook_common.api.installation import SidecarCounts
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.configs.core.gray_release_matching import make_client_id, read_start_time
 from rollbook_registry.configs.core.listener import ClientProcess
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_registry.auth.core.identity import ClientIdentity
 
 MAX_CHECK_TIME: Final = 600.0
 """Limits how long one client can prolong each step of a rollout."""

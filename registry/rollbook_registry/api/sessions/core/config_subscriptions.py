@@ -5,10 +5,9 @@ performs no I/O. While a client is not reading, only the keys of changed configu
 latest content is sent when the client catches up.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from collections.abc import Callable
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -19,20 +18,15 @@ from rollbook.model.identifiers import check_id
 from rollbook_common.api.config_delivery import REPORTED_STATES
 from rollbook_common.api.failure_reasons import clean_reason
 from rollbook_common.configs.mount_options import MAX_CONFIG_FILES
+from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.auth.core.config_access import READ
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.listener import ClientProcess, ConfigListener, FileStatus
 from rollbook_registry.configs.core.records import FORMAL
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.api.sessions.core.transport import SessionTransport
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.incidents.core.pod_health import PodHealthTable
+from rollbook_registry.incidents.core.pod_health import PodHealthTable
 
 _NOT_ANSWERED: Final = "not answered"
 """A placeholder hash that matches neither a real MD5 hash nor the empty hash of a missing configuration."""

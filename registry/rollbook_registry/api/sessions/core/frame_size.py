@@ -3,19 +3,14 @@
 Both encodings have the limits that :mod:`rollbook_registry.api.json_size` explains.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.limits import METADATA_LIMIT
-from rollbook_common.program.pausable_computations import BYTES_PER_STEP
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP, Steps
 from rollbook_registry.api.json_size import MAX_JSON_CONTAINERS, MAX_OBJECT_FIELDS, check_json_size
-
-if TYPE_CHECKING:
-    from rollbook_common.program.pausable_computations import Steps
 
 MAX_UNCHECKED_FRAME_BYTES: Final = 256 * 1024
 """Frames up to this size are decoded within a few milliseconds, whatever they contain."""

@@ -7,17 +7,16 @@ A handler returns steps if its message is too large for one event loop iteration
 the session's later messages wait in a backlog, so the client sees its messages take effect in order.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final
 
 import structlog
 
 from rollbook import patterns, protocol
 from rollbook.errors import Problem, bad_value, over_limit
-from rollbook.model import check_entry, check_entry_ref
+from rollbook.model import Entry, EntryRef, check_entry, check_entry_ref
 from rollbook.model.configs import POD_ID_PREFIX
 from rollbook.model.identifiers import (
     LeaseId,
@@ -29,44 +28,34 @@ from rollbook.model.identifiers import (
     make_service_key,
 )
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FRAME, MAX_SERVICES_PER_BARRIER
-from rollbook.patterns import WILDCARD
+from rollbook.patterns import WILDCARD, Pattern
 from rollbook_common.api.failure_reasons import clean_reason
-from rollbook_common.program.pausable_computations import split_into_steps
+from rollbook_common.program.pausable_computations import Steps, split_into_steps
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.sessions.core.audit_events import audit_refusal
-from rollbook_registry.api.sessions.core.config_subscriptions import SessionConfigs
+from rollbook_registry.api.sessions.core.config_subscriptions import ConfigServices, SessionConfigs
 from rollbook_registry.api.sessions.core.frame_size import (
     MAX_UNCHECKED_FRAME_BYTES,
     check_frame_size,
     read_frame_id,
 )
 from rollbook_registry.api.sessions.core.request_ordering import ORDERED_FRAMES, HeldRequests
+from rollbook_registry.api.sessions.core.transport import SessionTransport, Timer
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.discovery.bulk_writes import (
     MAX_ENTRIES_AT_ONCE,
     deregister_in_steps,
     register_in_steps,
 )
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import KnownList
+from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
-from rollbook_registry.naming.model.leases import LeaseKind, is_client_lease_id
+from rollbook_registry.naming.model.leases import Lease, LeaseKind, is_client_lease_id
 from rollbook_registry.naming.state.pod_instances import summarize_pod_instances
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from rollbook.model import Entry, EntryRef
-    from rollbook.patterns import Pattern
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.sessions.core.config_subscriptions import ConfigServices
-    from rollbook_registry.api.sessions.core.transport import SessionTransport, Timer
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.configs.core.listener import ConfigListener
-    from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.model.leases import Lease
 
 log = structlog.get_logger("rollbook.session")
 

@@ -4,17 +4,13 @@ Only requests that change subscriptions to services have to wait. Heartbeats, re
 acknowledgments overtake them, so that a slow pattern cannot make the client's instances or session expire.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from rollbook import protocol
 from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 ORDERED_FRAMES: Final = (protocol.Follow, protocol.Unfollow, protocol.Subscribe, protocol.Unsubscribe)
 

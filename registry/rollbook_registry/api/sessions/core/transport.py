@@ -1,21 +1,14 @@
 """The interface through which a session sends responses and pushes to its client."""
 
-from __future__ import annotations
+from collections.abc import Callable
+from typing import Protocol
 
-from typing import TYPE_CHECKING, Protocol
-
-from rollbook_common.program.pausable_computations import finish_steps
-from rollbook_registry.api.sessions.core.client_description import UNDESCRIBED
+from rollbook import protocol
+from rollbook.errors import Problem
+from rollbook_common.program.pausable_computations import Steps, finish_steps
+from rollbook_registry.api.sessions.core.client_description import UNDESCRIBED, ClientDescription
+from rollbook_registry.configs.core.listener import ClientProcess
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook import protocol
-    from rollbook.errors import Problem
-    from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.api.sessions.core.client_description import ClientDescription
-    from rollbook_registry.configs.core.listener import ClientProcess
 
 
 class Timer(Protocol):

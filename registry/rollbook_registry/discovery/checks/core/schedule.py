@@ -9,15 +9,11 @@ rescheduled check leaves a stale item behind. Stale items are dropped when they 
 rebuilt when they outnumber the live ones.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import heapq
 import math
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable
+from typing import NamedTuple
 
 
 class DueCheck[K: "Hashable"](NamedTuple):

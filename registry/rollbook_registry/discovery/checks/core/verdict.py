@@ -7,15 +7,11 @@ This applies only to the instances that the registry probes itself. The health o
 computed in :mod:`rollbook_registry.naming.model.merge`.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from rollbook.model import EntryRef
 from rollbook.model.identifiers import format_url_host
-
-if TYPE_CHECKING:
-    from rollbook.model import EntryRef
 
 
 class ProbeOutcome(StrEnum):

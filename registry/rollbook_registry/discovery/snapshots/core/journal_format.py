@@ -11,10 +11,9 @@ reappear after a power failure expire because they send no heartbeats. Each remo
 lease, so it is safe to apply it twice or to apply it to a newer snapshot.
 """
 
-from __future__ import annotations
-
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 import msgspec
 import xxhash
@@ -24,9 +23,6 @@ from rollbook.model.identifiers import LeaseId
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.files.envelope import Envelope, FileFault, UnusableFileError
 from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 ENVELOPE: Final = Envelope(b"RLBKJRNL", version=1)
 JOURNAL_HEADER: Final = ENVELOPE.header

@@ -14,10 +14,9 @@ into pieces that each carry their own version. Anything removed after a piece wa
 journal (:mod:`.journal_format`).
 """
 
-from __future__ import annotations
-
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
 
 import msgspec
 import xxhash
@@ -32,9 +31,6 @@ from rollbook_common.files.envelope import (
 )
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 LENGTH: Final = struct.Struct(">I")
 ENVELOPE: Final = Envelope(b"RLBKSNAP", version=1)

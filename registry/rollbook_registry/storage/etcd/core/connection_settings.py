@@ -1,11 +1,12 @@
 """Connection settings for etcd: credentials, TLS, and the order in which endpoints are tried."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno
-from typing import TYPE_CHECKING, Final, NamedTuple
+import ssl
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -14,11 +15,6 @@ from rollbook.net.tls_context import make_verifying_context
 from rollbook_common.files.text_encoding import check_pem_encoding, read_text
 from rollbook_common.net.tls import FileReloader, ValidityPeriod, find_ca_date_fault, read_validity_period
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
 
 log = structlog.get_logger("rollbook.store")
 

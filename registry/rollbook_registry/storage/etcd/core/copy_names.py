@@ -3,8 +3,6 @@
 A registry that uses SQLite also looks for the copy, so these names are kept apart from the etcd client.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 ETCD_COPY_FILE: Final = "etcd-copy.db"

@@ -4,17 +4,13 @@ The gateway encodes keys and values in Base64 and 64-bit integers as strings. It
 empty, or false. See "gRPC gateway" in the etcd documentation, and ``rpc.proto`` in its source.
 """
 
-from __future__ import annotations
-
 import itertools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
 
 import msgspec
 
 from rollbook_registry.storage.core.interface import KeyChange
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 RANGE_PATH: Final = "/v3/kv/range"
 TXN_PATH: Final = "/v3/kv/txn"

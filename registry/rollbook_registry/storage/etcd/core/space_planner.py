@@ -15,16 +15,12 @@ defragmenting several members at the same time:
 - Each replica gives the replicas with lower ordinals time to act first.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from rollbook.backoff import compute_backoff
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 MAX_HISTORY_STEP: Final = 96 * 1024 * 1024
 """Bytes written between compactions.

@@ -5,21 +5,15 @@ can split a large commit across several watch responses, so events are buffered 
 complete.
 """
 
-from __future__ import annotations
-
 import itertools
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 import xxhash
 
-from rollbook_registry.storage.etcd.core.json_codec import decode_key_change
+from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.etcd.core.json_codec import WatchEvent, decode_key_change
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from rollbook_registry.storage.core.interface import KeyChange
-    from rollbook_registry.storage.etcd.core.json_codec import WatchEvent
 
 SECTION_BYTES: Final = 8 * 1024 * 1024
 """The average size of the values between two keys in `SyncedRecords.section_keys`."""

@@ -1,7 +1,5 @@
 """Tests for the HTTP endpoints that report events, instance explanations, and drift."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

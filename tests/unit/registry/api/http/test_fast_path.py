@@ -1,7 +1,5 @@
 """Tests that the HTTP fast path parses and caches simple requests and enforces the usual limits."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for the native HTTP API and its error responses, over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

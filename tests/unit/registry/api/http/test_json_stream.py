@@ -1,7 +1,5 @@
 """Tests that streamed responses contain the same JSON as responses encoded in one piece."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

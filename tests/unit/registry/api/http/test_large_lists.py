@@ -1,7 +1,5 @@
 """Tests that encoding an instance list incrementally produces the same bytes as encoding it whole."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from types import SimpleNamespace

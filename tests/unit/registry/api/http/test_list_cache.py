@@ -1,7 +1,5 @@
 """Tests for the cache of encoded instance lists."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.programs.retained_memory import measure_retained_mib

@@ -1,7 +1,5 @@
 """Every list of namespaces includes those without services, if the client can see their contents."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

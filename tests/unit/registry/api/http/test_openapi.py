@@ -1,7 +1,5 @@
 """``/openapi.json`` describes exactly the served routes."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for Prometheus service discovery: target format, labels, and behavior after a restart."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

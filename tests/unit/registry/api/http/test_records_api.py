@@ -1,7 +1,5 @@
 """Tests for the HTTP API for persistent instances, overrides, service settings, and namespaces."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3

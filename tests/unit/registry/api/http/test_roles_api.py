@@ -1,7 +1,5 @@
 """Tests for managing roles through the native HTTP API and the Nacos API."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from unittest.mock import ANY

@@ -1,7 +1,5 @@
 """Tests for managing users through the native HTTP API."""
 
-from __future__ import annotations
-
 import base64
 
 import pytest

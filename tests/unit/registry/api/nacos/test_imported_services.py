@@ -1,7 +1,5 @@
 """A bridge's copies do not keep Nacos clients from recreating persistent instances and service settings."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.nacos.http_client import Nacos
 

@@ -1,7 +1,5 @@
 """Anything that changes a Nacos list also changes its version, on which caches and pushes depend."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

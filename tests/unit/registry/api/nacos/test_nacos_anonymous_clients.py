@@ -1,7 +1,5 @@
 """Tests for the restrictions on anonymous Nacos clients."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for decoding JSON with the same type coercions as Jackson."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec

@@ -1,7 +1,5 @@
 """Values and sizes that Nacos accepts are accepted too, and read back as they were written."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """Tests for logins and user management in the Nacos HTTP API."""
 
-from __future__ import annotations
-
 import random
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Removals through the Nacos APIs, especially of things that do not exist."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for service names, persistence, ``lastRefTime``, and instance lists in the Nacos APIs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -1,7 +1,5 @@
 """Tests for UDP pushes to Nacos 1.x clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Tests that a name of several megabytes is rejected and audited without being copied."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """Instances outside a namespace's shared networks reach only the callers on their own machine."""
 
-from __future__ import annotations
-
 import contextlib
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The SDK and the Nacos API agree on when a service reaches its protection threshold."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.nacos.http_client import Nacos
 from tests.support.registry.catalog import ORDERS, an_entry

@@ -1,7 +1,5 @@
 """``lastRefTime`` grows across restarts, even if the clock goes back or the disk fails."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Every Nacos protocol claims a service as ephemeral or persistent, but only if the registration succeeds."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

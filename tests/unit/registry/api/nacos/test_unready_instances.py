@@ -1,7 +1,5 @@
 """Nacos lookups omit the unhealthy instances of pods and sidecars, because some callers ignore health."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.nacos.grpc_client import connected, ports
 from tests.support.registry.catalog import a_ref, an_entry

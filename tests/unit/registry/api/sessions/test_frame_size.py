@@ -1,7 +1,5 @@
 """Frames are measured before they are decoded, in both encodings."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for configuration subscriptions in sessions, including slow clients and store outages."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

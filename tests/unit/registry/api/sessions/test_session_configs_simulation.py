@@ -1,7 +1,5 @@
 """Simulates configuration sessions with random changes, store outages, slow reads, and reconnects."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

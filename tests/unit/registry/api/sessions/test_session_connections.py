@@ -1,7 +1,5 @@
 """Tests for the order of responses and pushes in a session, including under backpressure."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

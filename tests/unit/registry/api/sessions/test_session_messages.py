@@ -1,7 +1,5 @@
 """Tests for session message handling, without sockets."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.servers import make_api_context

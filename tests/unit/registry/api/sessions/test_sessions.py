@@ -1,7 +1,5 @@
 """Tests for sessions over real sockets: valid messages, invalid messages, and broken connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Run the probe tests on both asyncio and uvloop, because the registry uses uvloop when it is installed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import uvloop

@@ -1,7 +1,5 @@
 """Tests for health check scheduling."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

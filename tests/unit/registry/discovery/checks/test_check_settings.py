@@ -1,7 +1,5 @@
 """Tests for the validation of health check settings in records and command-line flags."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 

@@ -1,7 +1,5 @@
 """Health checks of persistent instances."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

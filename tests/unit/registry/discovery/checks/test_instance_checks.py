@@ -1,7 +1,5 @@
 """Tests that one replica checks each persistent instance and that its health survives a handover."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

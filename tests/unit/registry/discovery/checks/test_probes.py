@@ -1,7 +1,5 @@
 """Single health checks over real sockets, with asyncio's event loop and uvloop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

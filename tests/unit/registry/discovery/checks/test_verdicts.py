@@ -1,7 +1,5 @@
 """Tests for deriving a health verdict from a sequence of probe results."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Concurrent gRPC deregistrations share a journal write, which precedes their responses and pushes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

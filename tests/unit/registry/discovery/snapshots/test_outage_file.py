@@ -1,7 +1,5 @@
 """Outages and their dismissals survive a restart of a standalone registry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

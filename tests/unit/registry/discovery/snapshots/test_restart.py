@@ -1,7 +1,5 @@
 """Tests for restarting a registry from its snapshot, using real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

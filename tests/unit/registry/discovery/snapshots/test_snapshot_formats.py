@@ -1,7 +1,5 @@
 """Tests for the snapshot and journal file formats."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

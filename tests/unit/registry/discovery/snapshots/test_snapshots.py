@@ -1,7 +1,5 @@
 """A restart restores the catalog without removed instances, even if the disk fails."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

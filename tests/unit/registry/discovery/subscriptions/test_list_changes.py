@@ -1,9 +1,6 @@
 """Tests that clients that apply deltas converge on the registry's instance list."""
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 import pytest
@@ -15,14 +12,12 @@ from tests.support.registry.subscriptions import SubscriptionsHarness
 from rollbook import protocol
 from rollbook._session.core.state import SessionState
 from rollbook.events import ListChanged
+from rollbook.model import Instance
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.program import pacing
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 from rollbook_registry.naming.model import services
-
-if TYPE_CHECKING:
-    from rollbook.model import Instance
 
 
 class QueueSubscriber(Subscriber):

@@ -4,8 +4,6 @@ The catalog, subscriptions, codecs and client sessions are real. Hypothesis gene
 delays, disconnections and registry restarts.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

@@ -1,7 +1,5 @@
 """Pattern subscriptions stay correct when their matching is spread over many event loop iterations."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import an_entry
 from tests.support.timeouts import until

@@ -1,7 +1,5 @@
 """A burst of changes to an expensive service is merged, while other changes are pushed immediately."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import ORDERS, SimulatedCatalog, a_ref, an_entry, key_of
 from tests.support.registry.subscriptions import SubscriptionsHarness

@@ -1,7 +1,5 @@
 """Tests for pushing changes to subscribers: shared encoding, coalescing, batching and barriers."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import ORDERS, BlockedSubscriber, SimulatedCatalog, an_entry, key_of
 

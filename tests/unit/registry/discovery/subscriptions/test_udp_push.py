@@ -1,7 +1,5 @@
 """Tests for sending, retrying and coalescing UDP pushes, without real sockets."""
 
-from __future__ import annotations
-
 import collections
 
 import pytest

@@ -1,7 +1,5 @@
 """`PackedLog` behaves like a list of records, whatever text they contain."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

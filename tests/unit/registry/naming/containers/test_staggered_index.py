@@ -1,7 +1,5 @@
 """The dictionaries that grow with the number of instances resize at different moments."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.support.registry.catalog import SimulatedCatalog, an_entry

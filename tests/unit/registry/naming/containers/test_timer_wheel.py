@@ -1,7 +1,5 @@
 """Timers are never early and at most one tick late."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Terminating and fenced pods."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import a_ref, an_entry
 

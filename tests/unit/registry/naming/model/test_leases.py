@@ -1,7 +1,5 @@
 """Tests for attaching, detaching and releasing leases, and for the events that commands emit."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

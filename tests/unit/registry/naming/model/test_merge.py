@@ -1,7 +1,5 @@
 """Tests for the rules that merge the entries of several publishers into instances."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Drift between Kubernetes and the registry."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import a_write, an_entry
 

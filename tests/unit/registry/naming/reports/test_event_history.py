@@ -1,7 +1,5 @@
 """Tests for the per-service event history and its size limits."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import a_ref, key_of
 

@@ -1,7 +1,5 @@
 """Tests that explanations name the merge rule that determined an instance's state."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.registry.catalog import SimulatedCatalog, a_ref, a_write, an_entry

@@ -1,7 +1,5 @@
 """The per-minute instance counts behind the console's charts."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.catalog import ORDERS, an_entry, key_of
 

@@ -1,7 +1,5 @@
 """Tests for the chart's bundled etcd: cluster membership, certificates, and configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

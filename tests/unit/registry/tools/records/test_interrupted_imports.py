@@ -1,7 +1,5 @@
 """An import that is interrupted leaves every configuration intact, and cannot go unnoticed."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import multiprocessing

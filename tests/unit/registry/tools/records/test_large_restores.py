@@ -1,7 +1,5 @@
 """Every documented way of restoring works with a large store that has every kind of record."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for ``rollbook-records`` with more data than fits in its memory budget."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

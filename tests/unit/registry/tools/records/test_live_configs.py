@@ -1,7 +1,5 @@
 """A restore changes neither the content that a ConfigMap owns nor the outcome of a rollout."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Moving records between SQLite and etcd, and the checks that keep a registry from starting without them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

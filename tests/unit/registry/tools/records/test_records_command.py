@@ -1,7 +1,5 @@
 """Tests for the export format and the `rollbook-records` command."""
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import contextlib

@@ -1,7 +1,5 @@
 """Killing `rollbook-records reencrypt` at random points loses no record."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import multiprocessing

@@ -1,7 +1,5 @@
 """Exports and imports fail instead of destroying the only good copy of the records."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

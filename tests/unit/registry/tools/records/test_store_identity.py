@@ -1,7 +1,5 @@
 """The registry and `rollbook-records` recognize a store that is not this installation's."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The time and memory limits of connections to a gRPC port."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

@@ -1,7 +1,5 @@
 """Calls that take the short path are subject to the same rules as all other calls."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -6,14 +6,14 @@ Each item of ``unrecognizedData`` has a separate ``reason`` field, whereas Nacos
 the item's name. In v1, an unreadable zip file or invalid metadata produces the same result code as in Nacos.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
+from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import ConfigKey
@@ -25,8 +25,10 @@ from rollbook_registry.api.declarations.api_request import decode_json_body
 from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import config_parameters
+from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant
+from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
 from rollbook_registry.api.nacos.http.configs.zip_exports import (
     ConfigExporter,
     Export,
@@ -42,26 +44,22 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
     split_into_batches,
 )
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, problem_to_nacos_error
-from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, V1_CONFIGS, encode_json
+from rollbook_registry.api.nacos.http.response_formats import (
+    JSON_UTF8,
+    V1_CONFIGS,
+    RequestContext,
+    encode_json,
+)
 from rollbook_registry.api.serving.middleware import read_limited_body
 from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.config_access import WRITE
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 from rollbook_registry.naming.reports.namespaces import find_namespaces
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-
-    from aiohttp import web
-
-    from rollbook_common.configs.archive import ConfigArchive
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.configs.core.catalog import StoredConfig
+lazy from rollbook_common.configs.archive import ConfigArchive
 
 MAX_CLONE_BYTES: Final = 4 * 1024 * 1024
 

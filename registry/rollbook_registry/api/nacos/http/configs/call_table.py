@@ -4,12 +4,11 @@ Version 1 serves several operations on the same method and path, and selects one
 ``search`` or ``import``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rollbook.model.limits import CONTENT_LIMIT
 from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
 from rollbook_registry.api.nacos.http.configs.bulk_operations import ConfigTransferHandlers
 from rollbook_registry.api.nacos.http.configs.history import ConfigHistoryHandlers, ConfigHistoryHandlersV3
@@ -17,12 +16,8 @@ from rollbook_registry.api.nacos.http.configs.long_polling import ConfigPollHand
 from rollbook_registry.api.nacos.http.configs.read_and_publish import MAX_PUBLISH_BYTES, ConfigHandlers
 from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
 from rollbook_registry.api.nacos.http.configs.v3_admin import ConfigAdminHandlers
-from rollbook_registry.api.nacos.http.response_formats import TEXT
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.api.serving.long_polls import LongPolls
+from rollbook_registry.api.nacos.http.response_formats import TEXT, RequestContext
+from rollbook_registry.api.serving.long_polls import LongPolls
 
 
 def make_config_calls(

@@ -5,12 +5,14 @@ content, but an entry for an update or deletion contains the previous content. T
 entries from pairs of consecutive versions.
 """
 
-from __future__ import annotations
-
 import heapq
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from aiohttp import web
+
+from rollbook.model.configs import ConfigKey
 from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.http.configs.numeric_ids import (
     get_config_id,
@@ -20,20 +22,11 @@ from rollbook_registry.api.nacos.http.configs.numeric_ids import (
 from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY, make_page, read_page
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant, read_config_key
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.response_formats import V1_CONFIGS, encode_json
-from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
+from rollbook_registry.api.nacos.http.response_formats import V1_CONFIGS, RequestContext, encode_json
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import ConfigCatalog
+from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, GrayRule, HistoryKey, VersionKey
 from rollbook_registry.configs.history_reader import HistoryReader
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from aiohttp import web
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.records import ConfigRecord, GrayRule
 
 _INSERTED: Final = "I"
 _UPDATED: Final = "U"

@@ -5,32 +5,25 @@ differ. The client then fetches them and polls again with the new hashes. Every 
 so no state needs to be kept between polls.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from rollbook.errors import Problem, over_limit
+from rollbook.model.configs import ConfigKey
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY
 from rollbook_registry.api.nacos.http.configs.read_and_publish import NOT_CACHED, find_config_client
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8
-from rollbook_registry.api.serving.long_polls import has_disconnected
-from rollbook_registry.auth.core.identity import REFUSED_NACOS_CLIENT
+from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, RequestContext
+from rollbook_registry.api.serving.long_polls import LongPolls, has_disconnected
+from rollbook_registry.auth.core.identity import REFUSED_NACOS_CLIENT, ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.listener import ConfigListener
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.api.serving.long_polls import LongPolls
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 
 LISTENED_CONFIGS: Final = "Listening-Configs"
 TIMEOUT_HEADER: Final = "Long-Pulling-Timeout"

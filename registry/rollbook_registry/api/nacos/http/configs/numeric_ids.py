@@ -4,17 +4,12 @@ The IDs are derived from hashes of the names instead of being stored. All replic
 and a configuration keeps its ID if it is deleted and published again.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import xxhash
 
-from rollbook_registry.configs.core.records import VersionKey
-
-if TYPE_CHECKING:
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.records import HistoryKey
+from rollbook.model.configs import ConfigKey
+from rollbook_registry.configs.core.records import HistoryKey, VersionKey
 
 # IDs have 19 digits, like those that Nacos generates, and fit in a Java long.
 _FIRST_ID: Final = 10**18

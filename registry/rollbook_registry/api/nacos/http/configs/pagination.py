@@ -1,18 +1,12 @@
 """Pagination of configurations and history entries in the Nacos response format."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
 
 from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.http.errors import illegal_parameter
-from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
+from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, RequestContext
 
 DEFAULT_PAGE_SIZE: Final = 100
 

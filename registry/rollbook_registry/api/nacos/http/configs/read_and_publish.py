@@ -4,39 +4,37 @@ Reads and publishes also have fast-path handlers. They fall back to the regular 
 more work, such as confirming with etcd that this replica is up to date.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Awaitable, Mapping
 from email.utils import formatdate
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote
 
-from rollbook.model.configs import BETA, ENCRYPTED_DATA_KEY_HEADER, TAG_PREFIX, TYPE_HEADER
+from rollbook.model.configs import BETA, ENCRYPTED_DATA_KEY_HEADER, TAG_PREFIX, TYPE_HEADER, ConfigKey
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import config_parameters
-from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, TEXT, V1_CONFIGS, encode_json
+from rollbook_registry.api.nacos.http.call_types import PreparedCall
+from rollbook_registry.api.nacos.http.parameters import Parameters
+from rollbook_registry.api.nacos.http.response_formats import (
+    JSON_UTF8,
+    TEXT,
+    V1_CONFIGS,
+    RequestContext,
+    V1Codec,
+    encode_json,
+)
 from rollbook_registry.api.serving.auditing import audit_reply
 from rollbook_registry.api.serving.middleware import CONTEXT_KEY
 from rollbook_registry.auth.audit import AuditedRequest
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
+from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, VersionKey
 from rollbook_registry.configs.core.shared_encodings import LARGE_CONTENT_BYTES
-from rollbook_registry.configs.core.write_request import NO_DETAILS
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.nacos.http.call_types import PreparedCall
-    from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
-    from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.configs.core.write_request import Author, ConfigDetails
+from rollbook_registry.configs.core.write_request import NO_DETAILS, Author, ConfigDetails
 
 MAX_PUBLISH_BYTES: Final = 3 * MAX_CONFIG_BYTES + 256 * 1024
 """Size limit for a publish form. Percent-encoding can triple the size of the content."""

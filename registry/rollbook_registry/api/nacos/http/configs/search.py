@@ -4,9 +4,10 @@ The Nacos console is the main user of these endpoints. Search results include on
 client is allowed to read.
 """
 
-from __future__ import annotations
+from collections.abc import Iterable
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
+from aiohttp import web
 
 from rollbook.errors import Problem, bad_size
 from rollbook.model.configs import BETA
@@ -19,19 +20,12 @@ from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY, make_page, read_page
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant, read_config_key
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
-from rollbook_registry.api.nacos.http.response_formats import V1, V1_CONFIGS
+from rollbook_registry.api.nacos.http.response_formats import V1, V1_CONFIGS, RequestContext
 from rollbook_registry.auth.audit import present_record
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from aiohttp import web
-
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
 
 MAX_PAGE_BYTES: Final = 16 * 1024 * 1024
 """Maximum total size of the configuration content on one page."""

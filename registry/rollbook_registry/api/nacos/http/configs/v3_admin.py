@@ -1,8 +1,6 @@
 """The Nacos 3 management calls for configurations that differ from their v1 equivalents."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -10,19 +8,23 @@ from rollbook.errors import Problem
 from rollbook.model.configs import BETA
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_registry.api.nacos.config_parameters import parse_config_details
-from rollbook_registry.api.nacos.http.configs.bulk_operations import NOTHING_SELECTED, CloneItem
-from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant, read_config_key
+from rollbook_registry.api.nacos.http.configs.bulk_operations import (
+    NOTHING_SELECTED,
+    CloneItem,
+    ConfigTransferHandlers,
+)
+from rollbook_registry.api.nacos.http.configs.read_and_publish import (
+    ConfigHandlers,
+    get_tenant,
+    read_config_key,
+)
+from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.response_formats import RequestContext
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.write_request import ConfigDetails
-
-if TYPE_CHECKING:
-    from rollbook_registry.api.nacos.http.configs.bulk_operations import ConfigTransferHandlers
-    from rollbook_registry.api.nacos.http.configs.read_and_publish import ConfigHandlers
-    from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
-    from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
 
 _V1_HASHES: Final = "lisentersGroupkeyStatus"
 

@@ -8,8 +8,6 @@ in memory even after it has been replaced, so the number of downloads is limited
 are canceled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io
@@ -17,7 +15,8 @@ import math
 import socket
 import struct
 import time
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, cast
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, BinaryIO, Final, NamedTuple, cast
 from urllib.parse import quote
 
 import msgspec
@@ -25,24 +24,20 @@ import structlog
 from aiohttp import HttpVersion11, web
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import guess_config_type
+from rollbook.model.configs import ConfigKey, guess_config_type
 from rollbook.phrases import Phrase
 from rollbook_common.configs.archive_layout import METADATA_FILES, find_clutter
 from rollbook_common.program.pacing import run_slice
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.http.configs import zip_uploads
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_request import get_details
 from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted, search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-
-    from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.search import ConfigFilter
+lazy from rollbook_common.configs.archive import ArchivedConfig, ArchiveWriter, format_origin
 
 log = structlog.get_logger("rollbook.configs")
 
@@ -191,8 +186,6 @@ async def _iter_chunks(export: Export) -> AsyncIterator[bytes]:
 
 
 def _encode(export: Export, output: BinaryIO) -> Iterator[None]:
-    from rollbook_common.configs.archive import ArchivedConfig, ArchiveWriter, format_origin  # noqa: PLC0415  # rarely needed
-
     with ArchiveWriter(output, old_format=export.old_format, comment="\n".join(export.warnings)) as writer:
         for config in export.configs:
             key, details = config.key.config, msgspec.structs.asdict(get_details(config.record))

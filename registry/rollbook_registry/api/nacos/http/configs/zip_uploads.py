@@ -6,10 +6,9 @@ does not have these limits, because it transfers one configuration at a time.
 The archive module is imported on first use, because most registries never need it.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from aiohttp import web
 
@@ -19,14 +18,9 @@ from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.configs.archive_files import ArchiveLimits
 from rollbook_registry.api.serving.multipart_forms import read_multipart_form
 from rollbook_registry.auth.core.config_access import WRITE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from rollbook_common.configs.archive import ConfigArchive
-    from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.config_center import ConfigCenter
-
+from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.configs.config_center import ConfigCenter
+lazy from rollbook_common.configs.archive import ConfigArchive
 
 MAX_ARCHIVE_BYTES: Final = 32 * 1024 * 1024
 MAX_ARCHIVE_FILES: Final = 20_000
@@ -103,8 +97,6 @@ async def read_upload(request: web.Request, file_fields: Sequence[str] = ("file"
 
 async def open_archive(data: bytes, *, group: str = "") -> ConfigArchive:
     """Open a zip file in a worker thread. ``group`` receives the files of an archive without folders."""
-    from rollbook_common.configs.archive import ConfigArchive  # noqa: PLC0415
-
     archive = await asyncio.to_thread(ConfigArchive, data, limits=make_import_limits(), group=group)
     # Oversized files are excluded from the total, because they are reported separately and never unpacked.
     unpacked = sum(size for size in map(archive.get_size, archive.configs) if size <= MAX_CONFIG_BYTES)

@@ -1,7 +1,5 @@
 """Nacos gRPC clients share compressed lists, and receive no list that they already have."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """Tests for the Nacos gRPC API: requests, pushes, and the connection lifecycle."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

@@ -1,7 +1,5 @@
 """Every way of moving a Nacos client makes it reconnect exactly once, and keeps its instances."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

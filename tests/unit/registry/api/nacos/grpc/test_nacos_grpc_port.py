@@ -1,7 +1,5 @@
 """Tests for opening and closing the Nacos gRPC port, and for loading its libraries on demand."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import importlib

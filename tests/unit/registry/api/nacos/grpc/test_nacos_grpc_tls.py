@@ -1,7 +1,5 @@
 """Tests for TLS on the Nacos gRPC port, including TLS and plaintext clients that share the port."""
 
-from __future__ import annotations
-
 import contextlib
 
 import grpc

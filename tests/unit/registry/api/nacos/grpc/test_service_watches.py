@@ -1,7 +1,5 @@
 """Fuzzy watches of services, as they appear on the wire."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

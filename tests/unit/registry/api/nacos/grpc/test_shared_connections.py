@@ -1,7 +1,5 @@
 """A second client on one gRPC connection is rejected, unless it can belong to the same process."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

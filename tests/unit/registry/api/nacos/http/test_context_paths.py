@@ -1,7 +1,5 @@
 """The console API of Nacos 3, the actuator, and context paths other than ``/nacos``."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Edge cases of the Nacos 3 management API. The conformance tests cover it with the official client."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.registry.logins import SECRET, start_with_users
 

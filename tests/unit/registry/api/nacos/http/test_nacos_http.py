@@ -1,7 +1,5 @@
 """Tests for the endpoints and errors of the Nacos HTTP API, with query and form parameters."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Tests for parsing the parameters of Nacos HTTP requests."""
 
-from __future__ import annotations
-
 import json
 from urllib.parse import parse_qsl, quote, quote_plus, urlencode
 

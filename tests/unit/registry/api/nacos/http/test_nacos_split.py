@@ -1,7 +1,5 @@
 """Tests lookups and updates through the Nacos HTTP API during a traffic split."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

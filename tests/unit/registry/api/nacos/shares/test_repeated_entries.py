@@ -1,7 +1,5 @@
 """The lists that make Spring's round-robin load balancers follow a traffic split."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

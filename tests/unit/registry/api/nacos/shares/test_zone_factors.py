@@ -1,7 +1,5 @@
 """Zone factors keep calls local without overloading an instance."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter
