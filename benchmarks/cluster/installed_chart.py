@@ -11,7 +11,7 @@ from typing import Any
 
 from benchmarks.harness.process import Skipped
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 async def run_kubectl(*arguments: str, stdin: str = "") -> str:

@@ -22,7 +22,7 @@ SLEEP: Final = 0.0005
 LATE: Final = 0.00025
 """The shortest wakeup delay, in seconds, that is reported as stolen time."""
 
-Span = tuple[float, float]
+type Span = tuple[float, float]
 """Start and end times from ``time.perf_counter()``, which is comparable across processes."""
 
 

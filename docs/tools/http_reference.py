@@ -21,7 +21,7 @@ from rollbook_registry.api.declarations.openapi import build_openapi_document
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 _SCHEMAS_PAGE: Final = "http-api-schemas.md"
 _MARKER: Final = re.compile(r"<!-- openapi: (routes|schemas) -->")

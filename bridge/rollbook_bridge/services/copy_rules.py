@@ -31,8 +31,8 @@ from rollbook_common.nacos_client.copy_marks import (
     mark_import,
 )
 
-Address = tuple[str, int]
-Copies = dict[InstanceKey, Instance]
+type Address = tuple[str, int]
+type Copies = dict[InstanceKey, Instance]
 
 # The timeouts would apply to the bridge's heartbeats, and generated IDs would differ between replicas.
 _DROPPED_KEYS: Final = MARK_KEYS | {*TIMING_KEYS, "preserved.instance.id.generator"}

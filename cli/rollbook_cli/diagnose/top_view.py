@@ -24,7 +24,7 @@ from rollbook_common.program.wording import format_count
 RATE_SECONDS: Final = 60.0
 """Length of the sliding window in which changes are counted."""
 
-ServiceId = tuple[str, str, str]
+type ServiceId = tuple[str, str, str]
 
 _SAMPLE: Final = re.compile(r"^(\w+)(?:\{(.*)\})? (\S+)", re.MULTILINE)
 

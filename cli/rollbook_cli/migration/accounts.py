@@ -28,7 +28,7 @@ from rollbook_common.nacos.permission_resources import (
 )
 from rollbook_common.nacos_client.accounts import Accounts, Permission
 
-_Need = tuple[Literal["read", "write", "write-only"], "Resource"]
+type _Need = tuple[Literal["read", "write", "write-only"], Resource]
 
 _RESERVED_ROLES: Final = {*BUILT_IN_ROLES, "pods"}
 _REGULAR_EXPRESSION: Final = re.compile(r"[^\w.:*/@-]|^[^:]*\.|[:/]\.\*")

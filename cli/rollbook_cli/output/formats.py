@@ -38,7 +38,7 @@ no_headers_option = click.option(
 )
 
 
-def output_option[F: "Callable[..., Any]"](function: F) -> F:
+def output_option[F: Callable[..., Any]](function: F) -> F:
     """Add ``--output`` and ``--no-headers``. :func:`format_table` reads the latter from the click context."""
     return _format_option(no_headers_option(function))
 

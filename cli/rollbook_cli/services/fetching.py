@@ -25,7 +25,7 @@ MAX_PARALLEL_REQUESTS: Final = 16
 MAX_SINGLE_REQUESTS: Final = 50
 """Above this number of services, fetch each namespace in one request instead of each service separately."""
 
-Outages = dict[tuple[str, str, str], Outage]
+type Outages = dict[tuple[str, str, str], Outage]
 """The services that are down, by namespace, group and name."""
 
 

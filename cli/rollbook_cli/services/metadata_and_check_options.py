@@ -45,7 +45,7 @@ _CHECK_OPTIONS: Final = (
 )
 
 
-def check_options[F: "Callable[..., Any]"](function: F) -> F:
+def check_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options that :func:`change_check` reads."""
     return functools.reduce(lambda decorated, option: option(decorated), reversed(_CHECK_OPTIONS), function)
 

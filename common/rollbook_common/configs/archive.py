@@ -393,7 +393,7 @@ class ConfigArchive:
             self._lose(key, f"this application name in {OLD_METADATA_FILE} matches no imported file")
 
 
-_Found = dict[tuple[str, str], tuple[ArchivedConfig, SourceFile]]
+type _Found = dict[tuple[str, str], tuple[ArchivedConfig, SourceFile]]
 
 
 def _make_metadata_problem(file: SourceFile, reason: str) -> Problem:

@@ -181,7 +181,7 @@ class KubeApi:
         """
         token = self._configuration.api_key.get("BearerToken", "")
         try:
-            claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))
+            claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1]))
             account = claims["kubernetes.io"]["serviceaccount"]
             return {
                 "apiVersion": "v1",

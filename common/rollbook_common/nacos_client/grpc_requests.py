@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from itertools import batched
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -320,10 +321,8 @@ class RemoteConnection:
         """Return the configurations whose MD5 hash differs, and report later changes to ``on_config``."""
         contexts = [messages.ConfigListenContext(**_name_config(key), md5=md5) for key, md5 in md5s.items()]
         changed: list[ConfigKey] = []
-        for start in range(0, len(contexts), LISTEN_BATCH_SIZE):
-            request = messages.ConfigBatchListenRequest(
-                listen=listen, config_listen_contexts=contexts[start : start + LISTEN_BATCH_SIZE]
-            )
+        for batch in batched(contexts, LISTEN_BATCH_SIZE, strict=False):
+            request = messages.ConfigBatchListenRequest(listen=listen, config_listen_contexts=list(batch))
             response = await self._request("ConfigBatchListenRequest", request, "configurations")
             changed += map(_read_config_key, response.changed_configs or ())
         return changed

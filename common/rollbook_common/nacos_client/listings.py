@@ -72,7 +72,7 @@ class _Details(_Item, frozen=True):
     data: _Details | None = None
 
 
-_Items = dict[tuple[str, str, str], _Item]
+type _Items = dict[tuple[str, str, str], _Item]
 """Services or configurations, by the stored tenant (if the list includes it), group and name."""
 
 

@@ -14,8 +14,8 @@ from typing import Final
 
 from rollbook.errors import bad_value
 
-_Address = ipaddress.IPv4Address | ipaddress.IPv6Address
-_Network = ipaddress.IPv4Network | ipaddress.IPv6Network
+type _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+type _Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 # Networks that are blocked unless a setting explicitly allows them.
 BLOCKED_NETWORKS: Final = (

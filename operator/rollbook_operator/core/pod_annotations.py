@@ -87,7 +87,7 @@ DEFAULT_CONFIGS_PATH: Final = "/etc/rollbook/configs"
 ACCEPTED_DURATION: Final = "a duration such as 500ms, 15s or 2m"
 MAX_HOOK_SECONDS: Final = 3600  # the maximum that the sidecar accepts
 
-Network = ipaddress.IPv4Network | ipaddress.IPv6Network
+type Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 _MAX_SHOWN_CHARS: Final = 80
 _MAX_WARNINGS: Final = 20

@@ -15,6 +15,7 @@ import functools
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from itertools import batched
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -332,8 +333,8 @@ class ConfigWriter:
             for key in self._catalog.iter_version_keys()
             for old in self._catalog.expired_history(key, self._wall())
         ]
-        for start in range(0, len(expired), MAX_CHANGES):
-            await self._record_service.write_records(*expired[start : start + MAX_CHANGES])
+        for batch in batched(expired, MAX_CHANGES, strict=False):
+            await self._record_service.write_records(*batch)
 
     async def _remove_deleted(self, key: VersionKey, record: ConfigRecord) -> None:
         """Purge the history and tombstone of a deleted version, unless it has been published again."""
@@ -343,8 +344,8 @@ class ConfigWriter:
         ]
         expected = [ConfigChange(key, record)]
         try:
-            for start in range(0, len(history), MAX_CHANGES):
-                await self._write_if_unchanged(expected, history[start : start + MAX_CHANGES])
+            for batch in batched(history, MAX_CHANGES, strict=False):
+                await self._write_if_unchanged(expected, batch)
             await self._write_if_unchanged(expected, [ConfigChange(key, None)])
         except Problem as problem:
             if problem.code != "conflict":
@@ -539,8 +540,8 @@ class ConfigWriter:
             # Oldest first, because an entry can depend on the entries that follow it.
             for entry in reversed(self._catalog.history(change.key))
         ]
-        for start in range(0, len(history), MAX_CHANGES):
-            await self._write_if_unchanged(current, history[start : start + MAX_CHANGES])
+        for batch in batched(history, MAX_CHANGES, strict=False):
+            await self._write_if_unchanged(current, batch)
         removals: list[RecordChange] = [ConfigChange(change.key, None) for change in current]
         removals += [ConfigTextChange(change.key, None) for change in current]
         await self._write_if_unchanged(current, removals)

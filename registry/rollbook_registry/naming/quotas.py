@@ -45,7 +45,7 @@ _OFFLINE_HEADROOM: Final = 1.1
 _METADATA_FLAG: Final = "--max-metadata-bytes"
 _SHARE_FLAG: Final = "--ownerless-share"
 
-Demand = Counter[tuple[str, str]]
+type Demand = Counter[tuple[str, str]]
 """What a write adds to each quota, by resource and namespace. Registry-wide quotas have no namespace."""
 
 _INSTANCES: Final = ("instances", "")

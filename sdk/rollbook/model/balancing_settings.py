@@ -18,14 +18,16 @@ MAX_SLOW_START_SECONDS: Final = 3600.0
 STRATEGY_NAME_REGEX: Final = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
 _STRATEGY_NAME = re.compile(STRATEGY_NAME_REGEX)
 
-_StrategyName = Annotated[
+type _StrategyName = Annotated[
     str,
     msgspec.Meta(
         extra_json_schema={"pattern": f"^{STRATEGY_NAME_REGEX}$", "maxLength": MAX_STRATEGY_NAME_LENGTH}
     ),
 ]
-_Share = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": 1})]
-_Seconds = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_SLOW_START_SECONDS})]
+type _Share = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": 1})]
+type _Seconds = Annotated[
+    float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_SLOW_START_SECONDS})
+]
 
 
 class Balancing(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):

@@ -42,7 +42,7 @@ _RESPONSE_READ_TIMEOUT: Final = 1.0
 
 _SUCCESS: Final = range(200, 300)
 
-ReloadState = Literal["none", "due", "done"]
+type ReloadState = Literal["none", "due", "done"]
 
 
 class ReloadError(Exception):

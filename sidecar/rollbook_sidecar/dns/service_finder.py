@@ -23,7 +23,7 @@ log = structlog.get_logger("rollbook.sidecar")
 BATCH_INTERVAL: Final = 0.02
 MAX_REMEMBERED_NAMES: Final = 4096
 
-Candidates = tuple[ServiceKey, ...]
+type Candidates = tuple[ServiceKey, ...]
 
 
 class Absent(enum.Enum):

@@ -23,7 +23,7 @@ log = structlog.get_logger("rollbook.sidecar")
 MIN_REGISTRATION_DELAY: Final = 1.0
 MAX_REGISTRATION_DELAY: Final = 60.0
 
-RegistrationState = Literal["idle", "registering", "registered", "refused", "left", "dismissed"]
+type RegistrationState = Literal["idle", "registering", "registered", "refused", "left", "dismissed"]
 
 _FINAL_STATES: Final = ("left", "dismissed")
 

@@ -12,7 +12,7 @@ MAX_LISTED: Final = 10
 Level = Literal["ok", "warning", "error", "open", "unchecked"]
 """``open`` marks a security gap. Like ``unchecked``, it affects the exit status only with ``--strict``."""
 
-ClusterFinding = tuple[Level, str, str, str]
+type ClusterFinding = tuple[Level, str, str, str]
 """The fields of a :class:`Finding`: level, subject, detail and advice."""
 
 

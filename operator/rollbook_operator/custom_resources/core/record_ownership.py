@@ -8,7 +8,6 @@ its status. This stops a waiting copy from taking over while the owner is being 
 
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping
-from types import MappingProxyType
 
 from rollbook.errors import Problem
 from rollbook.model import EntryRef
@@ -49,7 +48,7 @@ class ResourceClaims[K, V]:
 def resolve_claims[K, V](
     resources: Iterable[CustomResource],
     parse_spec: Callable[[CustomResource, str], tuple[K, V]],
-    forbidden: Mapping[ResourceGeneration, Problem] = MappingProxyType({}),
+    forbidden: Mapping[ResourceGeneration, Problem] = frozendict(),
     namespace_rules: NamespaceRules = NO_NAMESPACE_RULES,
     find_owner: Callable[[K], RecordOwner | None] = lambda _: None,
 ) -> ResourceClaims[K, V]:

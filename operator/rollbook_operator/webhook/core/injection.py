@@ -79,7 +79,7 @@ An ``emptyDir`` volume would work too, but by default ``kubectl drain`` refuses 
 """
 
 LOOKUP_PORT: Final = 8849
-PatchOperation = dict[str, Any]
+type PatchOperation = dict[str, Any]
 
 
 def _format_duration(seconds: float | None) -> str:

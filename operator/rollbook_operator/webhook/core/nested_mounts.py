@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from rollbook_operator.core import pod_annotations
 
-MountKind = Literal["directory", "file", "unknown"]
+type MountKind = Literal["directory", "file", "unknown"]
 
 _KEY_VOLUMES: Final = ("configMap", "secret", "downwardAPI", "projected")
 

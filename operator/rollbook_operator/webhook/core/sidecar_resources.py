@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from rollbook_operator.core.pod_annotations import PodConfig
 from rollbook_operator.core.quantities import parse_quantity, requests_within_limits
 
-ResourceRequirements = dict[str, dict[str, Any]]
+type ResourceRequirements = dict[str, dict[str, Any]]
 
 RESOURCE_NAMES: Final = ("cpu", "memory", "ephemeral-storage")
 QOS_RESOURCES: Final = ("cpu", "memory")

@@ -32,7 +32,7 @@ _PROBLEM_REF: Final = _SCHEMA_REF.format(name="ProblemDetails")
 _NO_AUTHENTICATION: Final[dict[str, list[str]]] = {}
 
 
-JsonSchema = dict[str, Any]
+type JsonSchema = dict[str, Any]
 
 
 def add_openapi_route(routes: Sequence[Route]) -> list[Route]:

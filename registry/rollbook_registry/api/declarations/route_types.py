@@ -84,9 +84,9 @@ class HttpReply(NamedTuple):
         return make_response(status=self.status, body=self.body or None, headers=headers)
 
 
-FastPathReply = HttpReply | Awaitable[HttpReply] | None
+type FastPathReply = HttpReply | Awaitable[HttpReply] | None
 
-ImmediateHandler = Callable[["FastPathRequest", "ClientIdentity"], FastPathReply]
+type ImmediateHandler = Callable[[FastPathRequest, ClientIdentity], FastPathReply]
 """A handler that serves a request on the fast path.
 
 To hand the request over to aiohttp, the handler returns ``None`` or raises a ``Problem`` before causing any

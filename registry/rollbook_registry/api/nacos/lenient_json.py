@@ -143,7 +143,7 @@ def _convert_value(value: Any, type_: inspect.Type) -> Steps[Any]:
     return converted
 
 
-_UNCONVERTIBLE: Final = object()
+_UNCONVERTIBLE = sentinel("_UNCONVERTIBLE")
 
 
 def _convert_required(value: Any, type_: inspect.Type) -> Steps[Any]:

@@ -50,7 +50,7 @@ KNOWN_HOSTS_KEY: Final[web.AppKey[frozenset[str] | None]] = web.AppKey("known_ho
 IDENTITY_KEY: Final = web.RequestKey("identity", ClientIdentity)
 """The identity of a client that the console has already authenticated. It takes precedence over headers."""
 
-ErrorEncoder = Callable[[web.Request, Problem], web.Response]
+type ErrorEncoder = Callable[[web.Request, Problem], web.Response]
 
 # Error encoders for APIs that have their own error format, keyed by the first path segment.
 ERROR_ENCODERS_KEY: Final[web.AppKey[dict[str, ErrorEncoder]]] = web.AppKey("error_encoders", dict)

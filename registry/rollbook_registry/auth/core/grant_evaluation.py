@@ -122,7 +122,7 @@ class _Scopes:
         ]
 
 
-_NamesCache = dict[tuple["_Rights", str, str, str], list[_Names]]
+type _NamesCache = dict[tuple[_Rights, str, str, str], list[_Names]]
 """The names that a set of rights covers, by access, namespace, and group."""
 
 

@@ -44,7 +44,7 @@ def sign_login_token(identity: ClientIdentity, key: SigningKey) -> str:
 
 
 def _encode(data: bytes) -> str:
-    return base64.urlsafe_b64encode(data).decode().rstrip("=")
+    return base64.urlsafe_b64encode(data, padded=False).decode()
 
 
 def _sign(payload: str, key: SigningKey) -> str:
@@ -62,7 +62,7 @@ def decode_login_token(token: str, key: SigningKey, users: Mapping[str, User]) -
     if not token.isascii() or not hmac.compare_digest(token, _sign(payload, key)):
         raise make_invalid_token_error(Phrase("it was not signed by this registry"))
     try:
-        claims = json.loads(base64.urlsafe_b64decode(payload + "=="))
+        claims = json.loads(base64.urlsafe_b64decode(payload))
         if claims["iss"] not in {_USER_ISSUER, _EXTERNAL_ISSUER} or not isinstance(claims["sub"], str):
             raise make_invalid_token_error(Phrase("its issuer or subject is invalid"))
         name, expires, series = claims["sub"], int(claims["exp"]), str(claims["series"])

@@ -267,4 +267,4 @@ def _make_provider_error(reason: str) -> Problem:
 
 def _hash(text: str) -> str:
     digest = hashlib.sha256(text.encode(errors="replace")).digest()
-    return base64.urlsafe_b64encode(digest).rstrip(b"=").decode()
+    return base64.urlsafe_b64encode(digest, padded=False).decode()

@@ -6,7 +6,7 @@ from rollbook.errors import Problem
 from rollbook.phrases import Phrase
 from rollbook_registry.configs.core.catalog import StoredConfig
 
-Condition = Callable[[StoredConfig | None], None]
+type Condition = Callable[[StoredConfig | None], None]
 """A precondition. It receives the current version and raises `Problem` to prevent the write."""
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from markupsafe import Markup, escape
 
-Span = tuple[int, int]
+type Span = tuple[int, int]
 
 MAX_MARKS: Final = 20
 """A line with more changes than this has a single mark, from the first change to the last."""

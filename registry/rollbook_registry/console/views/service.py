@@ -1,7 +1,6 @@
 """Builds the service page: instances and their status, unregistered instances, subscribers, and history."""
 
 from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from rollbook.model import Instance
@@ -116,7 +115,7 @@ def build_service_view(
     key: ServiceKey,
     now: float,
     *,
-    subscribers: Mapping[int, SubscriberReport | None] = MappingProxyType({}),
+    subscribers: Mapping[int, SubscriberReport | None] = frozendict(),
     page: int = 1,
     zone: str = "",
     wanted: InstanceSearch = InstanceSearch(),  # noqa: B008  # immutable

@@ -11,7 +11,6 @@ merging, snapshots, and replication handle them like other entries.
 import sys
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
-from types import MappingProxyType
 from typing import Final
 
 import msgspec
@@ -36,7 +35,7 @@ MAX_INTERNED_BYTES: Final = 2 * 1024 * 1024
 MAX_INTERNED_METADATA_BYTES: Final = 16 * 1024
 """Larger metadata is not interned, so it is freed as soon as it is replaced or deregistered."""
 NO_REFS: Final[frozenset[EntryRef]] = frozenset()
-NO_ENTRIES: Final[Mapping[EntryRef, LeaseEntry]] = MappingProxyType({})
+NO_ENTRIES: Final[Mapping[EntryRef, LeaseEntry]] = frozendict()
 
 YIELDED: Final = "yielded"
 SUPERSEDED: Final = "superseded"

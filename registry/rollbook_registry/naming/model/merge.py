@@ -43,7 +43,7 @@ from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, READY_AT_KEY
 from rollbook_registry.naming.model.leases import LeaseEntry, LeaseKind
 
-ListingKey = tuple[ServiceKey, InstanceKey]
+type ListingKey = tuple[ServiceKey, InstanceKey]
 
 
 class ListedInstance(msgspec.Struct, frozen=True, gc=False):
@@ -371,7 +371,7 @@ def make_instance(
     )
 
 
-GroupKey = str | EntryRef
+type GroupKey = str | EntryRef
 """Identifies entries that are merged together: the pod UID, or the endpoint if there is no pod."""
 
 

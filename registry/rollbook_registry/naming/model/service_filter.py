@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from rollbook.model.identifiers import ServiceKey
 
-ServiceFilter = Callable[[ServiceKey], bool]
+type ServiceFilter = Callable[[ServiceKey], bool]
 
 
 def any_service(_: ServiceKey) -> bool:

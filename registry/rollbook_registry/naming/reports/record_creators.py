@@ -33,7 +33,7 @@ _CREATOR_DESCRIPTIONS: Final = {
     OPERATOR_CREATOR: Phrase("an administrator"),  # a person who ran the CLI in the operator's pod
 }
 
-CreatedRecord = PersistentInstance | ServiceSettings | Namespace
+type CreatedRecord = PersistentInstance | ServiceSettings | Namespace
 
 
 def is_administrator_record(record: CreatedRecord) -> bool:

@@ -1,6 +1,7 @@
 """The index of leases, and the operations that start, take over, renew, and end a lease."""
 
 from collections.abc import Iterable, Iterator
+from itertools import batched
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import LeaseId
@@ -100,14 +101,12 @@ class LeaseTable:
                 yield first.origin, make_lease_write(first, put=[*map(make_entry_record, entries.values())])
                 continue
             refs = list(entries)
-            for start in range(0, len(refs), max_entries):
+            for batch in batched(refs, max_entries, strict=False):
                 # Look the lease up again, because it may have ended since the previous piece.
                 lease = self.by_id.get(id_)
                 if lease is None or not lease.replicated:
                     break
-                chosen = [
-                    lease.entries[ref] for ref in refs[start : start + max_entries] if ref in lease.entries
-                ]
+                chosen = [lease.entries[ref] for ref in batch if ref in lease.entries]
                 yield (lease.origin, make_lease_write(lease, put=[make_entry_record(one) for one in chosen]))
 
     def acquire_lease(self, id_: LeaseId, *, kind: LeaseKind, term: int, epoch: int, now: float) -> Lease:

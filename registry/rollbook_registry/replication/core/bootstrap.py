@@ -16,7 +16,6 @@ A replica writes no snapshot before it serves clients, because that would overwr
 
 from collections.abc import Callable, Mapping
 from enum import StrEnum
-from types import MappingProxyType
 from typing import NamedTuple
 
 import msgspec
@@ -70,7 +69,7 @@ class SavedReplicaState(NamedTuple):
 
     writes: list[tuple[int, LeaseWrite]]
     pods: list[PodRecord]
-    positions: Mapping[int, tuple[str, int]] = MappingProxyType({})
+    positions: Mapping[int, tuple[str, int]] = frozendict()
     apply_removals: Callable[[LeaseWrite], LeaseWrite | None] = lambda write: write
 
 

@@ -44,7 +44,7 @@ from rollbook_registry.replication.core.messages import (
 )
 from rollbook_registry.replication.core.outbox import Outbox
 
-Question = (
+type Question = (
     ConfigClientsRequest
     | SubscribersRequest
     | ClientRequest
@@ -56,7 +56,7 @@ Question = (
     | NacosClientsRequest
     | UsageRequest
 )
-Answer = (
+type Answer = (
     ConfigClientsAnswer
     | SubscribersAnswer
     | ClientAnswer
@@ -68,7 +68,7 @@ Answer = (
     | NacosClientsAnswer
     | UsageAnswer
 )
-Report = (
+type Report = (
     ListeningReport
     | SubscriberReport
     | ClientReport

@@ -15,6 +15,7 @@ An empty sink is not serving yet, so the first load delivers the records as they
 """
 
 from collections.abc import Callable, Sequence
+from itertools import batched
 from typing import Final, NamedTuple
 
 from rollbook_common.program.pacing import Pacer
@@ -112,8 +113,8 @@ class RecordLoader:
 
     async def _deliver_buffer(self) -> None:
         records, self._buffer, self._buffered_bytes = self._buffer, [], 0
-        for start in range(0, len(records), self._chunk_size):
-            if changes := self._synced.set_values(records[start : start + self._chunk_size]):
+        for chunk in batched(records, self._chunk_size, strict=False):
+            if changes := self._synced.set_values(chunk):
                 self._callbacks.on_changes(changes)
                 self.change_count += len(changes)
             await self._copy.wait_for_room(COPY_WAIT)

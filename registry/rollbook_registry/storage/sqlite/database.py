@@ -16,6 +16,7 @@ import os
 import sqlite3
 import weakref
 from collections.abc import Generator, Mapping, Sequence
+from itertools import batched
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
@@ -148,7 +149,7 @@ class VacuumJob(DatabaseJob):
     """Replaces the file with one that contains only the current records."""
 
 
-_Transaction = tuple[dict[str, bytes | None], int]
+type _Transaction = tuple[dict[str, bytes | None], int]
 """The changes of a transaction, and the digest of the database once they are committed."""
 
 
@@ -617,8 +618,7 @@ def _select_checksums(connection: sqlite3.Connection, writes: Sequence[WriteJob]
 def _execute_for_rows(connection: sqlite3.Connection, sql: str, row: str, values: list[Any]) -> list[Any]:
     """Execute a statement with enough copies of ``row`` in place of its ``*`` to bind all the values."""
     found: list[Any] = []
-    for start in range(0, len(values), MAX_PARAMETERS):
-        some = values[start : start + MAX_PARAMETERS]
+    for some in batched(values, MAX_PARAMETERS, strict=False):
         found += connection.execute(_repeat_row(sql, row, len(some)), some)
     return found
 

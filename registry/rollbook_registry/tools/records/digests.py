@@ -7,6 +7,7 @@ longer matches its digest has been changed by someone else, which fails the comm
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from itertools import batched
 from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
@@ -51,8 +52,7 @@ class IndexedStore(NamedTuple):
         return value
 
     async def read_values(self, keys: Sequence[str]) -> AsyncIterator[KeyChange]:
-        for start in range(0, len(keys), CONCURRENT_READS):
-            some = keys[start : start + CONCURRENT_READS]
+        for some in batched(keys, CONCURRENT_READS, strict=False):
             stored = [key for key in some if key in self.digests]
             values = dict(zip(stored, await asyncio.gather(*map(self.read_value, stored)), strict=True))
             for key in some:

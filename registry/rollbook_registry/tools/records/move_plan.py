@@ -20,7 +20,7 @@ from rollbook_registry.storage.generated_records import are_all_generated, is_ge
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.tools.records.write_order import CONFIG_KINDS, name_unit
 
-Side = Literal["sqlite", "etcd"]
+type Side = Literal["sqlite", "etcd"]
 
 MAX_NAMED_CONFLICTS: Final = 10
 

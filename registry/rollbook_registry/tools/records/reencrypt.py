@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
+from itertools import batched
 from typing import Final
 
 from rollbook.errors import Problem
@@ -105,8 +106,7 @@ async def _rewrite_records(store: EncryptedStore, keys: Sequence[str]) -> None:
             return await store.inner.read_value(key)
 
     with Progress("Rewriting records", len(keys)) as progress:
-        for start in range(0, len(keys), BATCH_SIZE):
-            some = keys[start : start + BATCH_SIZE]
+        for some in batched(keys, BATCH_SIZE, strict=False):
             old = dict(zip(some, await asyncio.gather(*map(read_stored, some)), strict=True))
             changes = []
             for key, value in old.items():

@@ -67,7 +67,7 @@ class _CountedConnection:
     refused: bool
 
 
-class ConnectionLimiter[ConnectionT: "Hashable"]:
+class ConnectionLimiter[ConnectionT: Hashable]:
     """Counts connections and tracks their timeouts.
 
     Args:

@@ -42,7 +42,7 @@ class PendingConfig(NamedTuple):
     config: ConfigRef
 
 
-PendingRequest = (
+type PendingRequest = (
     PendingRegister
     | PendingDeregister
     | PendingClosePods

@@ -4,6 +4,7 @@ The operator reports the health and termination of each pod, and announces when 
 """
 
 from collections.abc import Iterable, Mapping
+from itertools import batched
 from typing import Final
 
 from rollbook import protocol
@@ -69,8 +70,7 @@ class PodReports:
     def _send_health(self) -> None:
         changed = list(self._changed_health)
         self._changed_health.clear()
-        for start in range(0, len(changed), _PODS_PER_STATUS):
-            uids = changed[start : start + _PODS_PER_STATUS]
+        for uids in batched(changed, _PODS_PER_STATUS, strict=False):
             pods = [self._health[uid] for uid in uids if uid in self._health]
             gone = [uid for uid in uids if uid not in self._health]
             self._outbox.frames.append(

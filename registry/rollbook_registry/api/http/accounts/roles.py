@@ -58,13 +58,13 @@ def _limit_name(pattern: str, max_length: int) -> msgspec.Meta:
     return msgspec.Meta(extra_json_schema=schemas.make_string_schema(pattern, max_length))
 
 
-_User = Annotated[str, _limit_name(USERNAME_PATTERN, MAX_USERNAME_LENGTH)]
-_Account = Annotated[str, _limit_name(role_records.SERVICE_ACCOUNT_PATTERN, _MAX_ACCOUNT_LENGTH)]
-_KubernetesNamespace = Annotated[str, _limit_name(role_records.KUBERNETES_NAMESPACE_PATTERN, 63)]
-_Namespace = Annotated[str, _limit_name(role_records.NAMESPACE_PATTERN, MAX_NAMESPACE_LENGTH)]
-_Group = Annotated[str, _limit_name(role_records.GROUP_PATTERN, MAX_NAMESPACE_LENGTH)]
-_DataId = Annotated[str, _limit_name(role_records.DATA_ID_PATTERN, MAX_DATA_ID_LENGTH)]
-_Service = Annotated[str, _limit_name(SERVICE_REGEX, MAX_NAME_LENGTH)]
+type _User = Annotated[str, _limit_name(USERNAME_PATTERN, MAX_USERNAME_LENGTH)]
+type _Account = Annotated[str, _limit_name(role_records.SERVICE_ACCOUNT_PATTERN, _MAX_ACCOUNT_LENGTH)]
+type _KubernetesNamespace = Annotated[str, _limit_name(role_records.KUBERNETES_NAMESPACE_PATTERN, 63)]
+type _Namespace = Annotated[str, _limit_name(role_records.NAMESPACE_PATTERN, MAX_NAMESPACE_LENGTH)]
+type _Group = Annotated[str, _limit_name(role_records.GROUP_PATTERN, MAX_NAMESPACE_LENGTH)]
+type _DataId = Annotated[str, _limit_name(role_records.DATA_ID_PATTERN, MAX_DATA_ID_LENGTH)]
+type _Service = Annotated[str, _limit_name(SERVICE_REGEX, MAX_NAME_LENGTH)]
 
 _NOT_ENFORCED: Final = (
     "Service permissions are not enforced, so every user can read and change all services. To enforce them, "

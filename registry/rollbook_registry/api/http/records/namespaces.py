@@ -30,7 +30,7 @@ from rollbook_registry.naming.reports.namespaces import count_readable_usage
 from rollbook_registry.storage.core.preconditions import Precondition, compute_etag
 from rollbook_registry.storage.record_service import RecordService
 
-_Quota = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_QUOTA})]
+type _Quota = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_QUOTA})]
 
 
 class NamespaceBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

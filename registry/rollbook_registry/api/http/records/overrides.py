@@ -30,7 +30,7 @@ from rollbook_registry.naming.state.pod_ownership import get_overridden_pod
 from rollbook_registry.storage.core.preconditions import compute_etag
 from rollbook_registry.storage.record_service import RecordService
 
-_Weight = Annotated[float, msgspec.Meta(extra_json_schema=schemas.WEIGHT)]
+type _Weight = Annotated[float, msgspec.Meta(extra_json_schema=schemas.WEIGHT)]
 
 
 class OverrideBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

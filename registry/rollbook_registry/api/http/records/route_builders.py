@@ -18,9 +18,9 @@ from rollbook_registry.api.declarations.route_types import (
     RouteParameter,
 )
 
-Handler = Callable[[ApiRequest, "ParameterValues"], Awaitable[web.StreamResponse]]
+type Handler = Callable[[ApiRequest, ParameterValues], Awaitable[web.StreamResponse]]
 
-Description = Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": MAX_DESCRIPTION_LENGTH})]
+type Description = Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": MAX_DESCRIPTION_LENGTH})]
 Metadata = Annotated[dict[str, str], msgspec.Meta(extra_json_schema=schemas.METADATA)]
 
 _ETAG: Final = {"ETag": "A hash of the record. Send it in `If-Match` to make a write conditional."}

@@ -32,7 +32,7 @@ from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.storage.core.preconditions import compute_etag
 from rollbook_registry.storage.record_service import RecordService
 
-_Share = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": 1})]
+type _Share = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": 1})]
 
 
 class SubsetBody(Subset, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -82,13 +82,13 @@ TERM: Final = parameters.make_integer_parameter(
     "and 0 skips this check.",
 )
 
-PortField = Annotated[int, msgspec.Meta(extra_json_schema=schemas.PORT)]
-IpField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.IP)]
-ClusterField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.CLUSTER)]
-WeightField = Annotated[float, msgspec.Meta(extra_json_schema=schemas.WEIGHT)]
+type PortField = Annotated[int, msgspec.Meta(extra_json_schema=schemas.PORT)]
+type IpField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.IP)]
+type ClusterField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.CLUSTER)]
+type WeightField = Annotated[float, msgspec.Meta(extra_json_schema=schemas.WEIGHT)]
 MetadataField = Annotated[dict[str, str], msgspec.Meta(extra_json_schema=schemas.METADATA)]
-InstanceIdField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.INSTANCE_ID)]
-OwnerField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.OWNER)]
+type InstanceIdField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.INSTANCE_ID)]
+type OwnerField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.OWNER)]
 
 
 class InstanceBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

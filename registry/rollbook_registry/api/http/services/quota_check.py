@@ -27,10 +27,10 @@ from rollbook_registry.auth.core import permissions
 from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.naming.model.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
 
-_NamespaceField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.NAMESPACE)]
-_GroupField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.GROUP)]
-_ServiceField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.SERVICE)]
-_Quota = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_QUOTA})]
+type _NamespaceField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.NAMESPACE)]
+type _GroupField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.GROUP)]
+type _ServiceField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.SERVICE)]
+type _Quota = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_QUOTA})]
 
 
 class PlannedService(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

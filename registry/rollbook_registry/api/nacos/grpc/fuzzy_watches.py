@@ -7,6 +7,7 @@ already knows. Acknowledgments are not tracked, because the client does a full r
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
+from itertools import batched
 from typing import Any, Final, Protocol
 
 from rollbook.errors import bad_size, bad_value, over_limit
@@ -86,19 +87,16 @@ class FuzzyWatcher[K: (ServiceKey, ConfigKey), P: WatchPattern[Any]]:
             elif self._update_known(key):
                 received.remove(key)
         differing += received
-        starts = range(0, len(differing), NAMES_PER_PUSH)
-        async for number, start in paced(enumerate(starts, 1)):
+        batches = list(batched(differing, NAMES_PER_PUSH, strict=False))
+        async for number, batch in paced(enumerate(batches, 1)):
             if text not in self.patterns:
                 return  # the watch was canceled, or the connection has closed
             # Look the names up again, so that this push cannot undo a change that was pushed in the meantime.
-            names = {
-                self._spell(key, text): self._update_known(key, self.patterns[text])
-                for key in differing[start : start + NAMES_PER_PUSH]
-            }
+            names = {self._spell(key, text): self._update_known(key, self.patterns[text]) for key in batch}
             sync = messages.FuzzyWatchSync(
                 group_key_pattern=text,
                 sync_type=INITIAL_SYNC if is_initial else LATER_SYNC,
-                total_batch=len(starts),
+                total_batch=len(batches),
                 current_batch=number,
             )
             self._push(*self._watches.make_sync(sync, names))

@@ -15,13 +15,13 @@ from rollbook_registry.api.nacos.http.parameters import Parameters
 from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
 from rollbook_registry.auth.core.identity import ClientIdentity
 
-Handler = Callable[[RequestContext], Any]
+type Handler = Callable[[RequestContext], Any]
 """A regular handler, which can be synchronous or asynchronous.
 
 The result is encoded as JSON, except that ``None`` becomes "ok" and an ``HttpReply`` is sent unchanged.
 """
 
-PreparedCall = Callable[[str, str, ClientIdentity], HttpReply | None]
+type PreparedCall = Callable[[str, str, ClientIdentity], HttpReply | None]
 """A handler whose parameters have already been parsed.
 
 It takes the client's address, user agent, and identity, and returns a response or ``None`` to fall back to
@@ -29,7 +29,7 @@ the regular handler.
 """
 
 
-FormHandler = Callable[["Parameters", V1Codec, str, ClientIdentity], Awaitable[HttpReply] | None]
+type FormHandler = Callable[[Parameters, V1Codec, str, ClientIdentity], Awaitable[HttpReply] | None]
 """A fast-path handler for form submissions.
 
 It takes the parameters, the codec, and the client's address and identity. It returns an awaitable response,

@@ -41,7 +41,7 @@ from rollbook_registry.auth.core.role_records import (
 from rollbook_registry.auth.role_management import RoleService
 from rollbook_registry.auth.user_management import UserService
 
-_Permission = Grant | ServiceGrant
+type _Permission = Grant | ServiceGrant
 
 ACCEPTED_RESOURCE: Final = (
     "of the form NAMESPACE:GROUP:config/DATAID, NAMESPACE:GROUP:naming/SERVICE, or NAMESPACE:GROUP:*, "

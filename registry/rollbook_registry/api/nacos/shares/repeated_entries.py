@@ -17,6 +17,7 @@ split, and would not work with Ribbon.
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import batched
 from typing import Final, NamedTuple
 
 from rollbook.model import Instance
@@ -97,11 +98,11 @@ def repeat_by_factors(
         scale = (max_length - len(serving)) / math.fsum(group.weight for group in groups)
         copies_by_group = {group: max(1, round(group.weight * (int(scale) or scale))) for group in sizes}
     # gzip can refer to an earlier copy only within 32 KiB, so interleave small blocks of instances.
-    pairs = list(zip(groups, serving, strict=True))
+    pairs = zip(groups, serving, strict=True)
     entries = []
-    for first in range(0, len(pairs), _BLOCK_INSTANCES):
+    for block in batched(pairs, _BLOCK_INSTANCES, strict=False):
         counted = []
-        for rank, (group, instance) in enumerate(pairs[first : first + _BLOCK_INSTANCES]):
+        for rank, (group, instance) in enumerate(block):
             copies = copies_by_group[group]
             entry = mark_copies(instance, copies, weights.get(instance.key, instance.weight))
             counted.append((entry, copies, 0, rank))

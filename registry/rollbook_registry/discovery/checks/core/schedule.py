@@ -16,7 +16,7 @@ from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
 
-class DueCheck[K: "Hashable"](NamedTuple):
+class DueCheck[K: Hashable](NamedTuple):
     key: K
     due_at: float
 
@@ -36,7 +36,7 @@ class _ScheduledCheck:
     heap_number: int = 0
 
 
-class CheckSchedule[K: "Hashable"]:
+class CheckSchedule[K: Hashable]:
     """A priority queue of health checks.
 
     Callers pass in the current time in seconds, from a clock that excludes stalls of the process.

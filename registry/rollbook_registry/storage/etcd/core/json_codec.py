@@ -163,7 +163,7 @@ class Revision(bytes):
     __slots__ = ()
 
 
-ConditionalBatch = tuple["Sequence[KeyChange]", "Mapping[str, bytes | None]"]
+type ConditionalBatch = tuple[Sequence[KeyChange], Mapping[str, bytes | None]]
 
 
 def encode_txn_request(batches: Sequence[ConditionalBatch], *, prefix: bytes) -> bytes:

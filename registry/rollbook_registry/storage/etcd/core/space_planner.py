@@ -101,7 +101,7 @@ class Disarm(NamedTuple):
     pass
 
 
-SpaceAction = Compact | Defragment | Disarm
+type SpaceAction = Compact | Defragment | Disarm
 
 
 class SpacePlanner:
