@@ -16,6 +16,16 @@ those below it:
 - ``transport`` is the HTTP server.
 """
 
+import importlib
+import sys
+
 from rollbook_common.program.extras import check_extra_packages
 
 check_extra_packages("sidecar")
+
+# websockets imports importlib.metadata, which uses 0.4 MiB, but needs it only in a development build. Treat
+# the imports in that package's ``__init__`` and version modules as lazy.
+_import_mode = sys.get_lazy_imports()
+sys.set_lazy_imports("all")
+importlib.import_module("websockets.version")
+sys.set_lazy_imports(_import_mode)

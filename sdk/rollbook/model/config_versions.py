@@ -1,12 +1,10 @@
 """What a client watches and what it receives. Applications import both types from :mod:`rollbook.configs`."""
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
-if TYPE_CHECKING:
-    # Creating a named tuple would resolve a lazy import, and load the module into every sidecar.
-    from rollbook.model.configs import ConfigKey
+from rollbook.model.configs import ConfigKey
 
 
 class ConfigRef(NamedTuple):

@@ -9,6 +9,7 @@ LOADED_ON_DEMAND = (
     "google.protobuf",
     "h11",
     "hpack",
+    "importlib.metadata",
     "kubernetes",
     "prometheus_client",
     "rollbook_common.configs",
