@@ -41,8 +41,9 @@ class InspectedProcess(LoggedProcess):
         self.tasks: dict[str, str] = {}
 
     async def inspect(self) -> None:
-        """Wait until the program is serving, and record its modules and tasks. Call this only once."""
+        """Wait until the program is serving, and record its modules and tasks."""
         await self.wait_for_log_event("serving")
+        self.log[:] = [entry for entry in self.log if entry.get("event") != "inspected"]
         self.process.send_signal(signal.SIGUSR1)
         report = await self.wait_for_log_event("inspected")
         self.modules, self.tasks = report["modules"], report["tasks"]
