@@ -2,12 +2,13 @@
 
 from aiohttp import web
 
+from rollbook_registry.api.declarations.dry_run import add_dry_run
 from rollbook_registry.api.declarations.openapi import add_openapi_route
-from rollbook_registry.api.declarations.route_types import Route
+from rollbook_registry.api.declarations.route_types import Route, collect_routes
 from rollbook_registry.api.http.accounts.roles import RolesApi
 from rollbook_registry.api.http.accounts.user_sessions import UserSessionsApi
 from rollbook_registry.api.http.accounts.users import UsersApi
-from rollbook_registry.api.http.configs.broken_configs import make_broken_configs_route
+from rollbook_registry.api.http.configs.broken_configs import BrokenConfigsApi
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
 from rollbook_registry.api.http.configs.proposals import ProposalsApi
@@ -43,39 +44,39 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
     records, writer = parts.record_service, parts.record_writer
     persistent = PersistentInstancesApi(parts.api, authorizer, records, writer)
     monitoring = MonitoringApi(parts.metrics, parts.availability, replication, is_healthy=parts.is_healthy)
-    routes = [
-        *InstancesApi(parts.api, persistent, parts.long_polls).routes(),
-        *persistent.routes(),
-        *OverridesApi(parts.api, authorizer, records, writer.overrides).routes(),
-        *ServiceSettingsApi(parts.api, authorizer, records, writer).routes(),
-        *NamespacesApi(parts.api, authorizer, records, writer, parts.configs).routes(),
-        *QuotaCheckApi(parts.record_writer).routes(),
-        *RolesApi(
+    declared = collect_routes(
+        InstancesApi(parts.api, persistent, parts.long_polls),
+        persistent,
+        OverridesApi(parts.api, authorizer, records, writer.overrides),
+        ServiceSettingsApi(parts.api, authorizer, records, writer),
+        NamespacesApi(parts.api, authorizer, records, writer, parts.configs),
+        QuotaCheckApi(parts.record_writer),
+        RolesApi(
             parts.roles,
             parts.configs.access,
             parts.service_access,
             parts.auth_records,
             parts.settings.privileged_accounts,
-        ).routes(),
-        *UsersApi(parts.logins.users, parts.roles).routes(),
-        *UserSessionsApi(parts.user_sessions, parts.logins).routes(),
-        *ConfigsApi(parts.configs, parts.long_polls).routes(),
-        *ConfigSearchApi(parts.configs).routes(),
-        *ConfigVersionsApi(parts.configs).routes(),
-        *ProposalsApi(parts.configs).routes(),
-        *RolloutsApi(parts.configs).routes(),
-        make_broken_configs_route(parts.configs),
-        *ConfigClientsApi(parts.configs, parts.registry, parts.usage, replication).routes(),
-        *TimelineApi(_make_timeline_reader(parts, replication)).routes(),
-        *DiagnosticsApi(
+        ),
+        UsersApi(parts.logins.users, parts.roles),
+        UserSessionsApi(parts.user_sessions, parts.logins),
+        ConfigsApi(parts.configs, parts.long_polls),
+        ConfigSearchApi(parts.configs),
+        ConfigVersionsApi(parts.configs),
+        ProposalsApi(parts.configs),
+        RolloutsApi(parts.configs),
+        BrokenConfigsApi(parts.configs),
+        ConfigClientsApi(parts.configs, parts.registry, parts.usage, replication),
+        TimelineApi(_make_timeline_reader(parts, replication)),
+        DiagnosticsApi(
             parts.api,
             replication,
             parts.encrypted_store,
             parts.settings.data_dir,
             parts.describe_nacos_clients,
             certificates=parts.certificates,
-        ).routes(),
-        *InstallationApi(
+        ),
+        InstallationApi(
             parts.api,
             parts.configs,
             parts.logins,
@@ -90,13 +91,14 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
             get_notification_failure=parts.get_notification_failure
             if parts.settings.notify_url_file
             else None,
-        ).routes(),
-        *OutagesApi(parts.registry, parts.service_access, parts.outage_file).routes(),
-        *PrometheusDiscoveryApi(parts.registry).routes(),
-        *NamespaceInstancesApi(parts.api).routes(),
-        *parts.sessions.routes(),
-        *monitoring.routes(),
-    ]
+        ),
+        OutagesApi(parts.registry, parts.service_access, parts.outage_file),
+        PrometheusDiscoveryApi(parts.registry),
+        NamespaceInstancesApi(parts.api),
+        parts.sessions,
+        monitoring,
+    )
+    routes = [add_dry_run(route) for route in declared]
     return protect_routes(add_openapi_route(routes), parts.service_access)
 
 

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, GRPC_SUBPROTOCOL, HTTP_SUBPROTOCOL
-from rollbook_registry.api.declarations.route_types import Route
+from rollbook_registry.api.declarations.route_types import Route, collect_routes
 from rollbook_registry.api.http.audit_events import audit_fast_path, audit_requests
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
@@ -38,10 +38,7 @@ from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded, Servi
 from rollbook_registry.naming.reports.record_creators import warn_of_unowned_records
 from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor, start_essential_task, stop_task
-from rollbook_registry.storage.directory_lock import (
-    lock_directory,
-    make_data_directory,
-)
+from rollbook_registry.storage.directory_lock import lock_directory, make_data_directory
 from rollbook_registry.storage.sqlite.local_socket import serve_store_socket, serve_summary_socket
 from rollbook_registry.storage.store_factory import RefusingStore
 from rollbook_registry.transport.connection_monitor import MonitoredConnection
@@ -398,7 +395,7 @@ class RegistryServer(RegistryComponents):
 
     async def _open_session_port(self, authenticator: Authenticator | None, relays: RelayServer) -> int:
         application = make_application(self.api, authenticator, self.availability)
-        application.add_routes(make_aiohttp_route(route) for route in self.sessions.routes())
+        application.add_routes(make_aiohttp_route(route) for route in collect_routes(self.sessions))
         application.add_routes(relays.routes())
         if self._peers is not None:
             application.add_routes(self._peers.routes())

@@ -25,12 +25,10 @@ DRY_RUN: Final = make_boolean_parameter(
 _NO_CONTENT: Final = 204
 
 
-def allow_dry_run(route: Route) -> Route:
-    """Add the ``dry_run`` parameter to a route.
-
-    A dry run suppresses only writes to durable records. A handler with any other side effects must check the
-    parameter itself.
-    """
+def add_dry_run(route: Route) -> Route:
+    """Add the ``dry_run`` parameter to a route, if its declaration allows dry runs."""
+    if not route.allows_dry_run:
+        return route
     handler, make_fast_path_handler = route.handler, route.make_fast_path_handler
 
     @functools.wraps(handler)

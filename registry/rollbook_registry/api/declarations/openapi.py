@@ -133,7 +133,7 @@ def _describe_operation(route: Route, get_schema: Callable[[Any], JsonSchema]) -
             "required": route.body.required,
             "content": {route.body.content_type: media},
         }
-    if route.requires_write_access or route.requires_read_access:
+    if route.access.needs_authentication:
         # The token is listed as optional because the --auth setting decides whether it is required.
         operation["security"] = [{"token": []}, _NO_AUTHENTICATION]
     by_status: dict[int, list[str]] = {}

@@ -1,13 +1,15 @@
 """Declarative definitions of HTTP routes.
 
 A :class:`Route` describes an endpoint's parameters, body, responses, and errors. The aiohttp application, the
-fast path, the console, and ``/openapi.json`` all work from this one description. To add an endpoint, write a
-handler with a docstring and add a ``Route`` to the ``routes()`` method of its API class.
+fast path, the console, and ``/openapi.json`` all work from this one description. To add an endpoint, add a
+method with a docstring to an API class, and decorate it with `route`.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from enum import Enum
 from functools import cached_property
+from types import MethodType
 from typing import Any, Final, Literal, NamedTuple
 
 from aiohttp import web
@@ -22,6 +24,8 @@ JSON: Final = "application/json"
 TEXT: Final = "text/plain"
 
 _MAX_COPIED_BODY: Final = 16 * 1024
+
+_ROUTE_ATTRIBUTE: Final = "declared_route"
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -115,6 +119,26 @@ class ResponseSpec:
     example: object = None
 
 
+class RouteAccess(Enum):
+    """The access that a route needs. The value of each member lists the errors that this access can cause.
+
+    This only describes the route in ``/openapi.json``. The handler must still check the client's permissions.
+    """
+
+    PUBLIC = ()
+    AUTHENTICATED = ("unauthenticated", "token_expired", "forbidden")
+    ACCOUNTS = (*AUTHENTICATED, "store_unavailable", "conflict")
+    READ_RECORDS = ("store_unavailable",)
+    WRITE_RECORDS = (*AUTHENTICATED, "store_unavailable", "not_supported", "conflict")
+    READ_CONFIGS = (*AUTHENTICATED, "store_unavailable", "not_supported")
+    WRITE_CONFIGS = (*READ_CONFIGS, "precondition_failed", "conflict", "limit_reached")
+
+    @property
+    def needs_authentication(self) -> bool:
+        """Whether the route checks the client's permissions even when instance lists are public."""
+        return "unauthenticated" in self.value
+
+
 @dataclass(frozen=True)
 class Route:
     """An endpoint, identified by its HTTP method and path.
@@ -124,10 +148,10 @@ class Route:
         handler: Serves both HTTP clients and the console. In ``/openapi.json``, the first line of its
             docstring becomes the summary and the rest becomes the description.
         responses: The possible responses, apart from problem details.
-        requires_read_access: Whether the route checks the client's permissions even when instance lists are
-            public.
-        extra_error_codes: Error codes specific to this route. Codes for invalid input, authentication, and
-            general failures are added automatically.
+        extra_error_codes: Error codes specific to this route. The codes for its ``access``, for invalid
+            input, and for general failures are added automatically.
+        allows_dry_run: Whether the route accepts the ``dry_run`` parameter. A dry run suppresses only writes
+            to durable records, so a handler with any other side effects must check the parameter itself.
         make_fast_path_handler: Builds a fast path handler from the parsed parameters. The result is cached
             and reused for all requests with the same request line.
         operation_id: The route's unique name, which defaults to the name of the handler. The console calls
@@ -141,22 +165,20 @@ class Route:
     responses: tuple[ResponseSpec, ...]
     parameters: tuple[RouteParameter[Any], ...] = ()
     body: RequestBody | None = None
+    access: RouteAccess = RouteAccess.PUBLIC
     extra_error_codes: tuple[str, ...] = ()
-    requires_write_access: bool = False
-    requires_read_access: bool = False
+    allows_dry_run: bool = False
     ignores_unknown_parameters: bool = False
     make_fast_path_handler: Callable[[ParameterValues], ImmediateHandler] | None = None
     operation_id: str = ""
 
     @property
     def error_codes(self) -> tuple[str, ...]:
-        codes = dict.fromkeys(self.extra_error_codes)
+        codes = dict.fromkeys((*self.access.value, *self.extra_error_codes))
         if self.parameters or self.body is not None or not self.ignores_unknown_parameters:
             codes["bad_value"] = None
         if self.body is not None:
             codes.update(dict.fromkeys(("too_large", "too_slow")))
-        if self.requires_write_access or self.requires_read_access:
-            codes.update(dict.fromkeys(("unauthenticated", "token_expired", "forbidden")))
         # These errors can occur on any route.
         codes.update(dict.fromkeys(("head_too_large", "registry_full", "tls_required", "internal")))
         return tuple(codes)
@@ -186,3 +208,70 @@ class Route:
     @cached_property
     def _path_parameters(self) -> dict[str, RouteParameter[Any]]:
         return {p.name: p for p in self.parameters if p.location == "path"}
+
+
+type HandlerMethod = Callable[..., Awaitable[web.StreamResponse]]
+
+
+def route[H: HandlerMethod](
+    method: str,
+    path: str,
+    *responses: ResponseSpec,
+    operation_id: str = "",
+    parameters: tuple[RouteParameter[Any], ...] = (),
+    body: RequestBody | None = None,
+    access: RouteAccess = RouteAccess.PUBLIC,
+    extra_error_codes: tuple[str, ...] = (),
+    allows_dry_run: bool = False,
+    ignores_unknown_parameters: bool = False,
+) -> Callable[[H], H]:
+    """Declare the route that a method of an API class serves. `Route` describes the arguments."""
+
+    def declare(handler: H) -> H:
+        declared = Route(
+            method,
+            path,
+            handler,
+            responses,
+            operation_id=operation_id,
+            parameters=parameters,
+            body=body,
+            access=access,
+            extra_error_codes=extra_error_codes,
+            allows_dry_run=allows_dry_run,
+            ignores_unknown_parameters=ignores_unknown_parameters,
+        )
+        setattr(handler, _ROUTE_ATTRIBUTE, declared)
+        return handler
+
+    return declare
+
+
+def fast_path_for[M: Callable[..., ImmediateHandler]](handler: HandlerMethod) -> Callable[[M], M]:
+    """Declare that a method builds the fast path handler for the route that ``handler`` serves."""
+
+    def declare(make_handler: M) -> M:
+        declared = getattr(handler, _ROUTE_ATTRIBUTE)
+        setattr(handler, _ROUTE_ATTRIBUTE, replace(declared, make_fast_path_handler=make_handler))
+        return make_handler
+
+    return declare
+
+
+def collect_routes(*apis: object) -> list[Route]:
+    """Return the routes that the classes of these objects declare, with their methods bound to the objects.
+
+    Routes are matched and documented in this order, which within a class is the order of its methods.
+    """
+    routes = []
+    for api in apis:
+        for member in vars(type(api)).values():
+            declared: Route | None = getattr(member, _ROUTE_ATTRIBUTE, None)
+            if declared is None:
+                continue
+            bound = replace(declared, handler=MethodType(declared.handler, api))
+            if declared.make_fast_path_handler is not None:
+                make_handler = MethodType(declared.make_fast_path_handler, api)
+                bound = replace(bound, make_fast_path_handler=make_handler)
+            routes.append(bound)
+    return routes

@@ -15,7 +15,7 @@ from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPA
 from rollbook_common.program.pacing import select_paced
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, route
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Role
 from rollbook_registry.auth.logins import LoginService
@@ -63,10 +63,11 @@ class InstallationApi:
         self._store = store.inner
         self._encrypted_store = store
 
-    def routes(self) -> list[Route]:
-        response = ResponseSpec(200, "The report of the replica that responds.", type=InstallationReport)
-        return [Route("GET", "/installation", handler=self.describe_installation, responses=(response,))]
-
+    @route(
+        "GET",
+        "/installation",
+        ResponseSpec(200, "The report of the replica that responds.", type=InstallationReport),
+    )
     async def describe_installation(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """Report the security gaps that are still open, and the state of etcd, the records, and the backups.
 

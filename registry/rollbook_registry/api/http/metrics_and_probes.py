@@ -6,7 +6,7 @@ from typing import Final
 from aiohttp import web
 
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import TEXT, ParameterValues, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import TEXT, ParameterValues, ResponseSpec, route
 from rollbook_registry.api.serving.prometheus_formats import make_metrics_response
 from rollbook_registry.runtime.availability import Availability
 from rollbook_registry.runtime.metrics import MetricsRegistry
@@ -35,18 +35,7 @@ class MonitoringApi:
         self._replication = replication
         self._is_healthy = is_healthy
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                method="GET", path=path, handler=handler, responses=responses, ignores_unknown_parameters=True
-            )
-            for path, handler, responses in (
-                ("/metrics", self.metrics, (_METRICS,)),
-                ("/healthz", self.healthz, (_HEALTHY, _UNHEALTHY)),
-                ("/readyz", self.readyz, (_HEALTHY, _UNHEALTHY)),
-            )
-        ]
-
+    @route("GET", "/metrics", _METRICS, ignores_unknown_parameters=True)
     async def metrics(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """Get the registry's Prometheus metrics.
 
@@ -54,6 +43,15 @@ class MonitoringApi:
         """
         return make_metrics_response(self._metrics, request.http)
 
+    @route("GET", "/healthz", _HEALTHY, _UNHEALTHY, ignores_unknown_parameters=True)
+    async def healthz(self, _: ApiRequest, __: ParameterValues) -> web.Response:
+        """Check whether the registry's background tasks are running (liveness probe)."""
+        # A stopped task, such as lease expiry, can be recovered only by restarting the registry.
+        if not self._is_healthy():
+            return web.Response(status=503, text="a background task has stopped; see the registry's log\n")
+        return web.Response(text="ok\n")
+
+    @route("GET", "/readyz", _HEALTHY, _UNHEALTHY, ignores_unknown_parameters=True)
     async def readyz(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Check whether the registry has loaded its data and is serving clients (readiness probe)."""
         availability = self._availability
@@ -65,10 +63,3 @@ class MonitoringApi:
             text = f"not ready: {availability.reason.value}; the registry {availability.description}\n"
             return web.Response(status=503, text=text)
         return await self.healthz(request, values)
-
-    async def healthz(self, _: ApiRequest, __: ParameterValues) -> web.Response:
-        """Check whether the registry's background tasks are running (liveness probe)."""
-        # A stopped task, such as lease expiry, can be recovered only by restarting the registry.
-        if not self._is_healthy():
-            return web.Response(status=503, text="a background task has stopped; see the registry's log\n")
-        return web.Response(text="ok\n")

@@ -19,8 +19,8 @@ from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.route_types import (
     ParameterValues,
     ResponseSpec,
-    Route,
     RouteParameter,
+    route,
 )
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter
@@ -88,31 +88,12 @@ class TimelineApi:
     def __init__(self, reader: TimelineReader) -> None:
         self._reader = reader
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "GET",
-                "/timeline",
-                handler=self.read_timeline,
-                parameters=(parameters.NAMESPACE_FILTER, SERVICE_NAME, AUTHOR, KIND, SINCE, UNTIL, ROWS),
-                responses=(ResponseSpec(200, "One page of the timeline.", type=Timeline),),
-            ),
-            Route(
-                "GET",
-                "/failures",
-                handler=self.list_failures,
-                parameters=(parameters.NAMESPACE_FILTER,),
-                responses=(ResponseSpec(200, "The services that are failing.", type=FailureReport),),
-            ),
-            Route(
-                "GET",
-                "/services/{service}/suspects",
-                handler=self.list_suspects,
-                parameters=parameters.SERVICE_PARAMETERS,
-                responses=(ResponseSpec(200, "The changes that preceded the failure.", type=Suspects),),
-            ),
-        ]
-
+    @route(
+        "GET",
+        "/timeline",
+        ResponseSpec(200, "One page of the timeline.", type=Timeline),
+        parameters=(parameters.NAMESPACE_FILTER, SERVICE_NAME, AUTHOR, KIND, SINCE, UNTIL, ROWS),
+    )
     async def read_timeline(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List configuration changes, rollouts, instance events, overrides, and splits in one timeline.
 
@@ -127,6 +108,12 @@ class TimelineApi:
             await self._reader.read_timeline(viewer, can_read, wanted, limit=values[ROWS])
         )
 
+    @route(
+        "GET",
+        "/failures",
+        ResponseSpec(200, "The services that are failing.", type=FailureReport),
+        parameters=(parameters.NAMESPACE_FILTER,),
+    )
     async def list_failures(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the services that are failing.
 
@@ -139,6 +126,12 @@ class TimelineApi:
         )
         return make_json_response(report)
 
+    @route(
+        "GET",
+        "/services/{service}/suspects",
+        ResponseSpec(200, "The changes that preceded the failure.", type=Suspects),
+        parameters=parameters.SERVICE_PARAMETERS,
+    )
     async def list_suspects(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the rollouts and configuration changes that may have made a service fail.
 

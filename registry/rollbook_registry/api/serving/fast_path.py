@@ -1,6 +1,6 @@
 """Serves frequent requests directly from the connection, without the overhead of aiohttp.
 
-A route opts in by setting :attr:`Route.make_fast_path_handler`. Its fast path handler and its aiohttp handler
+A route opts in with the `fast_path_for` decorator. Its fast path handler and its aiohttp handler
 call the same underlying functions, so they behave identically.
 
 The fast path covers only the common, successful case. Unusual or invalid requests fall back to aiohttp, which

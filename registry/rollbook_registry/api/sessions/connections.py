@@ -28,7 +28,7 @@ from rollbook_common.program.pacing import run_slice
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, Steps
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, RouteAccess, route
 from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
 from rollbook_registry.api.sessions.core.client_description import (
     UNDESCRIBED,
@@ -135,24 +135,14 @@ class SessionServer:
         registry.subscriptions.on_pending = self._schedule_push
         registry.subscriptions.call_later = self._call_later
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                method="GET",
-                path="/session",
-                handler=self.session,
-                responses=(
-                    ResponseSpec(
-                        status=101,
-                        description="The session is open. See docs/reference/session-protocol.md.",
-                    ),
-                ),
-                requires_write_access=True,
-                ignores_unknown_parameters=True,
-                extra_error_codes=("bad_value", "not_ready"),
-            )
-        ]
-
+    @route(
+        "GET",
+        "/session",
+        ResponseSpec(status=101, description="The session is open. See docs/reference/session-protocol.md."),
+        access=RouteAccess.AUTHENTICATED,
+        extra_error_codes=("bad_value", "not_ready"),
+        ignores_unknown_parameters=True,
+    )
     async def session(self, request: ApiRequest, _: ParameterValues) -> web.StreamResponse:
         """Open a WebSocket session with the subprotocol `rollbook.v1.msgpack` or `rollbook.v1.json`."""
         identity = await request.authenticate()

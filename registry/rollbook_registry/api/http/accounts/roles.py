@@ -23,13 +23,13 @@ from rollbook.patterns import WILDCARD
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.api.declarations import schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.dry_run import allow_dry_run
 from rollbook_registry.api.declarations.route_types import (
     ParameterValues,
     RequestBody,
     ResponseSpec,
-    Route,
+    RouteAccess,
     RouteParameter,
+    route,
 )
 from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.serving.middleware import make_json_response
@@ -239,76 +239,13 @@ class RolesApi:
         self._accounts = accounts
         self._warning = {} if service_access.is_enforced else {"warning": _NOT_ENFORCED}
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "GET",
-                "/roles",
-                operation_id="roles",
-                handler=self.list_roles,
-                responses=(ResponseSpec(200, "The roles, sorted by name.", type=RoleList),),
-                extra_error_codes=("conflict", "store_unavailable"),
-                requires_read_access=True,
-            ),
-            Route(
-                "GET",
-                "/roles/{role}",
-                operation_id="role",
-                handler=self.get_role,
-                parameters=(ROLE,),
-                responses=(ResponseSpec(200, "The role.", type=RoleShown, headers=_ETAG),),
-                extra_error_codes=("not_found", "conflict", "store_unavailable"),
-                requires_read_access=True,
-            ),
-            allow_dry_run(
-                Route(
-                    "PUT",
-                    "/roles/{role}",
-                    operation_id="put_role",
-                    handler=self.put_role,
-                    parameters=(ROLE,),
-                    body=RequestBody(
-                        type=RoleBody,
-                        description="The complete definition of the role.",
-                        example=RoleBody(
-                            kubernetes_namespaces=["shop"],
-                            grants=[GrantBody(access="read", data_id="orders-*")],
-                        ),
-                    ),
-                    responses=(ResponseSpec(200, "The role was saved.", type=RoleShown, headers=_ETAG),),
-                    extra_error_codes=(
-                        "conflict",
-                        "precondition_failed",
-                        "limit_reached",
-                        "store_unavailable",
-                    ),
-                    requires_write_access=True,
-                )
-            ),
-            allow_dry_run(
-                Route(
-                    "DELETE",
-                    "/roles/{role}",
-                    operation_id="delete_role",
-                    handler=self.delete_role,
-                    parameters=(ROLE,),
-                    responses=(ResponseSpec(204, "The role was deleted."),),
-                    extra_error_codes=("not_found", "conflict", "precondition_failed", "store_unavailable"),
-                    requires_write_access=True,
-                )
-            ),
-            Route(
-                "GET",
-                "/permissions",
-                operation_id="permissions",
-                handler=self.show_permissions,
-                parameters=(CLIENT,),
-                responses=(ResponseSpec(200, "The client's permissions.", type=PermissionsShown),),
-                extra_error_codes=("not_found", "conflict", "store_unavailable"),
-                requires_read_access=True,
-            ),
-        ]
-
+    @route(
+        "GET",
+        "/roles",
+        ResponseSpec(200, "The roles, sorted by name.", type=RoleList),
+        operation_id="roles",
+        access=RouteAccess.ACCOUNTS,
+    )
     async def list_roles(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List roles.
 
@@ -321,6 +258,15 @@ class RolesApi:
         )
         return await make_large_response(encode_in_parts({"roles": roles, **self._warning}))
 
+    @route(
+        "GET",
+        "/roles/{role}",
+        ResponseSpec(200, "The role.", type=RoleShown, headers=_ETAG),
+        operation_id="role",
+        parameters=(ROLE,),
+        access=RouteAccess.ACCOUNTS,
+        extra_error_codes=("not_found",),
+    )
     async def get_role(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a role.
 
@@ -333,6 +279,22 @@ class RolesApi:
             raise _make_unknown_role_error(name)
         return _make_role_response(name, role)
 
+    @route(
+        "PUT",
+        "/roles/{role}",
+        ResponseSpec(200, "The role was saved.", type=RoleShown, headers=_ETAG),
+        parameters=(ROLE,),
+        body=RequestBody(
+            type=RoleBody,
+            description="The complete definition of the role.",
+            example=RoleBody(
+                kubernetes_namespaces=["shop"], grants=[GrantBody(access="read", data_id="orders-*")]
+            ),
+        ),
+        access=RouteAccess.ACCOUNTS,
+        extra_error_codes=("precondition_failed", "limit_reached"),
+        allows_dry_run=True,
+    )
     async def put_role(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or replace a role.
 
@@ -370,6 +332,15 @@ class RolesApi:
         stored = await self._role_service.update_role(name, replace, by=identity)
         return _make_role_response(name, stored or wanted)
 
+    @route(
+        "DELETE",
+        "/roles/{role}",
+        ResponseSpec(204, "The role was deleted."),
+        parameters=(ROLE,),
+        access=RouteAccess.ACCOUNTS,
+        extra_error_codes=("not_found", "precondition_failed"),
+        allows_dry_run=True,
+    )
     async def delete_role(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a role and its grants.
 
@@ -385,6 +356,15 @@ class RolesApi:
         await self._role_service.update_role(name, delete, by=identity)
         return web.Response(status=204)
 
+    @route(
+        "GET",
+        "/permissions",
+        ResponseSpec(200, "The client's permissions.", type=PermissionsShown),
+        operation_id="permissions",
+        parameters=(CLIENT,),
+        access=RouteAccess.ACCOUNTS,
+        extra_error_codes=("not_found",),
+    )
     async def show_permissions(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a client's effective permissions on configurations and services.
 

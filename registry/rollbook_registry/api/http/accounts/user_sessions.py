@@ -12,8 +12,9 @@ from rollbook_registry.api.declarations.parameters import make_boolean_parameter
 from rollbook_registry.api.declarations.route_types import (
     ParameterValues,
     ResponseSpec,
-    Route,
+    RouteAccess,
     RouteParameter,
+    route,
 )
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.audit import get_audited_request
@@ -47,29 +48,34 @@ class UserSessionsApi:
         self._logins = logins
         self._sessions = sessions
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "DELETE",
-                "/users/{name}/sessions",
-                operation_id="delete_user_sessions",
-                handler=self.delete_user_sessions,
-                parameters=(NAME, FORCE),
-                responses=(ResponseSpec(200, "The person was logged out.", type=EndedSessions),),
-                extra_error_codes=("not_found", "conflict", "store_unavailable"),
-                requires_write_access=True,
-            ),
-            Route(
-                "POST",
-                "/logout",
-                operation_id="log_out",
-                handler=self.log_out,
-                responses=(ResponseSpec(204, "The token was revoked, or the request had none."),),
-                extra_error_codes=("conflict", "store_unavailable"),
-                requires_write_access=True,
-            ),
-        ]
+    @route(
+        "DELETE",
+        "/users/{name}/sessions",
+        ResponseSpec(200, "The person was logged out.", type=EndedSessions),
+        parameters=(NAME, FORCE),
+        access=RouteAccess.ACCOUNTS,
+        extra_error_codes=("not_found",),
+    )
+    async def delete_user_sessions(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Log a person out everywhere.
 
+        This revokes the person's console sessions and tokens, and closes the connections that use them. The
+        person can log in again. Requires an administrator.
+        """
+        name, identity = values[NAME], await request.authenticate()
+        count = await self._sessions.end_sessions(name, by=identity, force=bool(values[FORCE]))
+        namesake = EXTERNAL_PREFIX + name
+        is_namesake_active = self._sessions.count_external_sessions(namesake) > 0
+        return make_json_response(
+            EndedSessions(name=name, sessions=count, still_logged_in=[namesake] if is_namesake_active else [])
+        )
+
+    @route(
+        "POST",
+        "/logout",
+        ResponseSpec(204, "The token was revoked, or the request had none."),
+        access=RouteAccess.ACCOUNTS,
+    )
     async def log_out(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """Revoke the token of this request.
 
@@ -87,17 +93,3 @@ class UserSessionsApi:
                 field="Authorization",
             )
         return web.Response(status=204)
-
-    async def delete_user_sessions(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """Log a person out everywhere.
-
-        This revokes the person's console sessions and tokens, and closes the connections that use them. The
-        person can log in again. Requires an administrator.
-        """
-        name, identity = values[NAME], await request.authenticate()
-        count = await self._sessions.end_sessions(name, by=identity, force=bool(values[FORCE]))
-        namesake = EXTERNAL_PREFIX + name
-        is_namesake_active = self._sessions.count_external_sessions(namesake) > 0
-        return make_json_response(
-            EndedSessions(name=name, sessions=count, still_logged_in=[namesake] if is_namesake_active else [])
-        )

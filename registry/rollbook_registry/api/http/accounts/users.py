@@ -15,8 +15,9 @@ from rollbook_registry.api.declarations.route_types import (
     ParameterValues,
     RequestBody,
     ResponseSpec,
-    Route,
+    RouteAccess,
     RouteParameter,
+    route,
 )
 from rollbook_registry.api.http.accounts.roles import ROLE
 from rollbook_registry.api.serving.middleware import make_json_response
@@ -71,50 +72,13 @@ class UsersApi:
         self._roles = roles
         self._users = users
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "GET",
-                "/users",
-                operation_id="users",
-                handler=self.list_users,
-                responses=(ResponseSpec(200, "The users, sorted by name.", type=UserList),),
-                extra_error_codes=("conflict", "store_unavailable"),
-                requires_read_access=True,
-            ),
-            Route(
-                "PUT",
-                "/users/{username}",
-                operation_id="put_user",
-                handler=self.put_user,
-                parameters=(USERNAME,),
-                body=RequestBody(
-                    type=UserBody,
-                    description="The fields to set.",
-                    example=UserBody(password="a-long-password", administrator=False),  # noqa: S106
-                ),
-                responses=(ResponseSpec(200, "The user was saved.", type=UserShown),),
-                extra_error_codes=(
-                    "conflict",
-                    "not_found",
-                    "precondition_failed",
-                    "limit_reached",
-                    "store_unavailable",
-                ),
-                requires_write_access=True,
-            ),
-            Route(
-                "DELETE",
-                "/users/{username}",
-                operation_id="delete_user",
-                handler=self.delete_user,
-                parameters=(USERNAME,),
-                responses=(ResponseSpec(204, "The user was deleted."),),
-                extra_error_codes=("not_found", "conflict", "store_unavailable"),
-                requires_write_access=True,
-            ),
-        ]
-
+    @route(
+        "GET",
+        "/users",
+        ResponseSpec(200, "The users, sorted by name.", type=UserList),
+        operation_id="users",
+        access=RouteAccess.ACCOUNTS,
+    )
     async def list_users(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List users.
 
@@ -130,6 +94,19 @@ class UsersApi:
             )
         )
 
+    @route(
+        "PUT",
+        "/users/{username}",
+        ResponseSpec(200, "The user was saved.", type=UserShown),
+        parameters=(USERNAME,),
+        body=RequestBody(
+            type=UserBody,
+            description="The fields to set.",
+            example=UserBody(password="a-long-password", administrator=False),  # noqa: S106
+        ),
+        access=RouteAccess.ACCOUNTS,
+        extra_error_codes=("not_found", "precondition_failed", "limit_reached"),
+    )
     async def put_user(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or update a user.
 
@@ -180,6 +157,14 @@ class UsersApi:
             UserShown(username=username, administrator=self._users.is_administrator(username))
         )
 
+    @route(
+        "DELETE",
+        "/users/{username}",
+        ResponseSpec(204, "The user was deleted."),
+        parameters=(USERNAME,),
+        access=RouteAccess.ACCOUNTS,
+        extra_error_codes=("not_found",),
+    )
     async def delete_user(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a user.
 

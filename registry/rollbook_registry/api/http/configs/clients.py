@@ -24,7 +24,7 @@ from rollbook_common.api.config_delivery import DELIVERED, ConfigMismatch, Confi
 from rollbook_common.program.pacing import paced, select_paced
 from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, RouteAccess, route
 from rollbook_registry.api.http.configs.client_evidence import add_evidence
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     KEY_PARAMETERS,
@@ -98,39 +98,68 @@ class ConfigClientsApi:
         self._registry = registry
         self._replication = replication
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "GET",
-                "/configs/{dataId}/clients",
-                operation_id="config_clients",
-                handler=self.get_clients,
-                parameters=(*KEY_PARAMETERS, CLIENTS_LISTED),
-                responses=(
-                    ResponseSpec(200, "The configuration's clients across all replicas.", type=ConfigClients),
-                ),
-                extra_error_codes=("store_unavailable", "not_supported"),
-                requires_read_access=True,
-            ),
-            Route(
-                "GET",
-                "/config-deliveries",
-                operation_id="config_deliveries",
-                handler=self.get_deliveries,
-                responses=(ResponseSpec(200, "The pods across all replicas.", type=PodDeliveries),),
-                requires_read_access=True,
-            ),
-            Route(
-                "GET",
-                "/config-mismatches",
-                operation_id="config_mismatches",
-                handler=self.get_mismatches,
-                responses=(ResponseSpec(200, "The mismatches across all replicas.", type=ConfigMismatches),),
-                extra_error_codes=("store_unavailable", "not_supported"),
-                requires_read_access=True,
-            ),
-        ]
+    @route(
+        "GET",
+        "/configs/{dataId}/clients",
+        ResponseSpec(200, "The configuration's clients across all replicas.", type=ConfigClients),
+        operation_id="config_clients",
+        parameters=(*KEY_PARAMETERS, CLIENTS_LISTED),
+        access=RouteAccess.READ_CONFIGS,
+    )
+    async def get_clients(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the clients that are watching a configuration, and the version that each has."""
+        key, size = build_config_key(values), values[CLIENTS_LISTED]
+        await authorize_config_request(self._center, request, key, READ)
+        await self._center.confirm_current()
+        if size:
+            await self._usage.refresh_index()
+        reports = await self._collect_clients(key, size)
+        found, clients = self._summarize_reports(key, reports, size)
+        access = request.service_access
+        can_read = (
+            access.make_live_filter(await request.authenticate()) if access is not None else any_service
+        )
+        for client, state in clients:
+            client.services = [service.name for service in state.services if can_read(service)]
+        beta = self._center.catalog.find_record(VersionKey(key, BETA))
+        targets = beta.rule.targets if beta is not None and beta.rule is not None and size else ()
 
+        async def collect_pod_health(uids: list[str]) -> list[PodHealthReport]:
+            answers = await collect_reports(
+                self._replication,
+                lambda others: others.ask_pod_health(uids, timeout=REPLICA_TIMEOUT),
+                lambda: self._usage.pod_health.describe_pods(uids),
+            )
+            silent = {ordinal for ordinal, answer in answers.items() if answer is None}
+            found.silent_replicas = sorted(silent.union(found.silent_replicas))
+            return [answer for answer in answers.values() if answer is not None]
+
+        found.terminated_ago = await add_evidence(clients, targets, self._registry, collect_pod_health)
+        found.clients = [client for client, _ in clients if _is_listed(client)]
+        return make_json_response(found)
+
+    @route(
+        "GET",
+        "/config-deliveries",
+        ResponseSpec(200, "The pods across all replicas.", type=PodDeliveries),
+        operation_id="config_deliveries",
+        access=RouteAccess.AUTHENTICATED,
+    )
+    async def get_deliveries(self, request: ApiRequest, _: ParameterValues) -> web.Response:
+        """List the pods that mount configurations, and whether their applications have received them.
+
+        Only the operator and administrators can use this route.
+        """
+        check_is_administrator(await request.authenticate(), "list configuration deliveries")
+        return make_json_response(await collect_deliveries(self._center, self._replication))
+
+    @route(
+        "GET",
+        "/config-mismatches",
+        ResponseSpec(200, "The mismatches across all replicas.", type=ConfigMismatches),
+        operation_id="config_mismatches",
+        access=RouteAccess.READ_CONFIGS,
+    )
     async def get_mismatches(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the configurations that clients may be watching in the wrong namespace or group.
 
@@ -185,46 +214,6 @@ class ConfigClientsApi:
         return make_json_response(
             ConfigMismatches(mismatches=found, missing=watched, silent_replicas=sorted(silent))
         )
-
-    async def get_deliveries(self, request: ApiRequest, _: ParameterValues) -> web.Response:
-        """List the pods that mount configurations, and whether their applications have received them.
-
-        Only the operator and administrators can use this route.
-        """
-        check_is_administrator(await request.authenticate(), "list configuration deliveries")
-        return make_json_response(await collect_deliveries(self._center, self._replication))
-
-    async def get_clients(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """List the clients that are watching a configuration, and the version that each has."""
-        key, size = build_config_key(values), values[CLIENTS_LISTED]
-        await authorize_config_request(self._center, request, key, READ)
-        await self._center.confirm_current()
-        if size:
-            await self._usage.refresh_index()
-        reports = await self._collect_clients(key, size)
-        found, clients = self._summarize_reports(key, reports, size)
-        access = request.service_access
-        can_read = (
-            access.make_live_filter(await request.authenticate()) if access is not None else any_service
-        )
-        for client, state in clients:
-            client.services = [service.name for service in state.services if can_read(service)]
-        beta = self._center.catalog.find_record(VersionKey(key, BETA))
-        targets = beta.rule.targets if beta is not None and beta.rule is not None and size else ()
-
-        async def collect_pod_health(uids: list[str]) -> list[PodHealthReport]:
-            answers = await collect_reports(
-                self._replication,
-                lambda others: others.ask_pod_health(uids, timeout=REPLICA_TIMEOUT),
-                lambda: self._usage.pod_health.describe_pods(uids),
-            )
-            silent = {ordinal for ordinal, answer in answers.items() if answer is None}
-            found.silent_replicas = sorted(silent.union(found.silent_replicas))
-            return [answer for answer in answers.values() if answer is not None]
-
-        found.terminated_ago = await add_evidence(clients, targets, self._registry, collect_pod_health)
-        found.clients = [client for client, _ in clients if _is_listed(client)]
-        return make_json_response(found)
 
     async def _collect_clients(self, key: ConfigKey, size: int) -> dict[int, ListeningReport | None]:
         return await collect_reports(

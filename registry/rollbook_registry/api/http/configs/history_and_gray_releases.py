@@ -21,33 +21,27 @@ from rollbook.model.configs import (
     check_gray_clients,
     check_gray_ips,
 )
-from rollbook.model.identifiers import (
-    check_config_group,
-    check_data_id,
-    check_namespace,
-)
+from rollbook.model.identifiers import check_config_group, check_data_id, check_namespace
 from rollbook_common.configs.formats import select_format
 from rollbook_registry.api.declarations import schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.dry_run import allow_dry_run
 from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.api.declarations.route_types import (
     TEXT,
     ParameterValues,
     ResponseSpec,
-    Route,
+    RouteAccess,
     RouteParameter,
+    route,
 )
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     BASE_VERSION,
     DATA_ID,
     KEY_PARAMETERS,
     NOTE,
-    READ_ERRORS,
     REVEAL,
     TEXT_BODY,
     TEXT_RESPONSE,
-    WRITE_ERRORS,
     authorize_author,
     build_config_key,
     describe_written,
@@ -198,127 +192,6 @@ class ConfigVersionsApi:
         self._history = HistoryReader(center.catalog)
         self._diffs = RequestQueue("diffs")
 
-    def routes(self) -> list[Route]:
-        history, gray = "/configs/{dataId}/history", "/configs/{dataId}/gray"
-        return [
-            Route(
-                "GET",
-                history,
-                operation_id="config_history",
-                handler=self.get_history,
-                parameters=KEY_PARAMETERS,
-                responses=(ResponseSpec(200, "The versions, including deletions.", type=ConfigHistory),),
-                extra_error_codes=READ_ERRORS,
-                requires_read_access=True,
-            ),
-            Route(
-                "GET",
-                f"{history}/{{version}}",
-                operation_id="config_version",
-                handler=self.get_version,
-                parameters=(*KEY_PARAMETERS, VERSION_IN_PATH),
-                responses=(TEXT_RESPONSE,),
-                extra_error_codes=READ_ERRORS,
-                requires_read_access=True,
-            ),
-            Route(
-                "GET",
-                "/configs/{dataId}/diff",
-                operation_id="config_diff",
-                handler=self.get_diff,
-                parameters=(*KEY_PARAMETERS, FROM, TO, FROM_NAMESPACE, FROM_GROUP, FROM_DATA_ID, REVEAL),
-                responses=(
-                    ResponseSpec(
-                        200,
-                        "A unified diff, which is empty if the content is identical.",
-                        type=str,
-                        content_type=TEXT,
-                    ),
-                ),
-                extra_error_codes=READ_ERRORS,
-                requires_read_access=True,
-            ),
-            Route(
-                "POST",
-                "/configs/{dataId}/rollback",
-                operation_id="roll_back_config",
-                handler=self.roll_back,
-                parameters=(*KEY_PARAMETERS, VERSION, NOTE),
-                responses=(
-                    ResponseSpec(200, "The earlier content was published as a new version.", type=ConfigInfo),
-                ),
-                extra_error_codes=WRITE_ERRORS,
-                requires_write_access=True,
-            ),
-            Route(
-                "GET",
-                gray,
-                operation_id="gray_configs",
-                handler=self.list_gray_versions,
-                parameters=KEY_PARAMETERS,
-                responses=(ResponseSpec(200, "The gray releases.", type=GrayVersions),),
-                extra_error_codes=READ_ERRORS[1:],
-                requires_read_access=True,
-            ),
-            Route(
-                "GET",
-                f"{gray}/{{gray}}",
-                operation_id="gray_config",
-                handler=self.get_gray_version,
-                parameters=(*KEY_PARAMETERS, VERSION_NAME_IN_PATH),
-                responses=(TEXT_RESPONSE,),
-                extra_error_codes=READ_ERRORS,
-                requires_read_access=True,
-            ),
-            allow_dry_run(
-                Route(
-                    "PUT",
-                    f"{gray}/{{gray}}",
-                    operation_id="publish_gray_config",
-                    handler=self.put_gray_version,
-                    parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, IPS, CLIENTS, NOTE, BASE_VERSION),
-                    body=TEXT_BODY,
-                    responses=(ResponseSpec(200, "The gray release was published.", type=GrayVersion),),
-                    extra_error_codes=WRITE_ERRORS,
-                    requires_write_access=True,
-                )
-            ),
-            Route(
-                "PATCH",
-                f"{gray}/{{gray}}",
-                operation_id="change_gray_config",
-                handler=self.change_gray_rule,
-                parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, IPS, CLIENTS),
-                responses=(ResponseSpec(200, "The gray release was updated.", type=GrayVersion),),
-                extra_error_codes=WRITE_ERRORS,
-                requires_write_access=True,
-            ),
-            allow_dry_run(
-                Route(
-                    "DELETE",
-                    f"{gray}/{{gray}}",
-                    operation_id="delete_gray_config",
-                    handler=self.delete_gray_version,
-                    parameters=(*KEY_PARAMETERS, GRAY_IN_PATH),
-                    responses=(ResponseSpec(204, "The gray release was stopped."),),
-                    extra_error_codes=WRITE_ERRORS,
-                    requires_write_access=True,
-                )
-            ),
-            Route(
-                "POST",
-                f"{gray}/{{gray}}/promote",
-                operation_id="promote_gray_config",
-                handler=self.promote_gray_version,
-                parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, REPLACED_MD5, NOTE, BASE_VERSION),
-                responses=(
-                    ResponseSpec(200, "The gray release is now the regular version.", type=ConfigInfo),
-                ),
-                extra_error_codes=WRITE_ERRORS,
-                requires_write_access=True,
-            ),
-        ]
-
     async def _authorize_reader(self, request: ApiRequest, *keys: ConfigKey) -> ClientIdentity:
         self._center.check_enabled()
         identity = await request.authenticate()
@@ -328,6 +201,15 @@ class ConfigVersionsApi:
 
     # --- history ---------------------------------------------------------------------------------------
 
+    @route(
+        "GET",
+        "/configs/{dataId}/history",
+        ResponseSpec(200, "The versions, including deletions.", type=ConfigHistory),
+        operation_id="config_history",
+        parameters=KEY_PARAMETERS,
+        access=RouteAccess.READ_CONFIGS,
+        extra_error_codes=("not_found",),
+    )
     async def get_history(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List a configuration's versions without their content.
 
@@ -344,6 +226,15 @@ class ConfigVersionsApi:
         versions = [make_config_info(key, self._center.present_record(r, viewer)) for r in records]
         return make_json_response(ConfigHistory(versions=versions))
 
+    @route(
+        "GET",
+        "/configs/{dataId}/history/{version}",
+        TEXT_RESPONSE,
+        operation_id="config_version",
+        parameters=(*KEY_PARAMETERS, VERSION_IN_PATH),
+        access=RouteAccess.READ_CONFIGS,
+        extra_error_codes=("not_found",),
+    )
     async def get_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get the content of a specific version."""
         key = build_config_key(values)
@@ -351,6 +242,17 @@ class ConfigVersionsApi:
         config = await self._restore_version(key, values[VERSION_IN_PATH])
         return make_config_reply(config, "").make_aiohttp_response()
 
+    @route(
+        "GET",
+        "/configs/{dataId}/diff",
+        ResponseSpec(
+            200, "A unified diff, which is empty if the content is identical.", type=str, content_type=TEXT
+        ),
+        operation_id="config_diff",
+        parameters=(*KEY_PARAMETERS, FROM, TO, FROM_NAMESPACE, FROM_GROUP, FROM_DATA_ID, REVEAL),
+        access=RouteAccess.READ_CONFIGS,
+        extra_error_codes=("not_found",),
+    )
     async def get_diff(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Compare two versions of a configuration, or two configurations."""
         key = build_config_key(values)
@@ -376,6 +278,15 @@ class ConfigVersionsApi:
             )
         return web.Response(body=difference, content_type=TEXT, charset="utf-8")
 
+    @route(
+        "POST",
+        "/configs/{dataId}/rollback",
+        ResponseSpec(200, "The earlier content was published as a new version.", type=ConfigInfo),
+        operation_id="roll_back_config",
+        parameters=(*KEY_PARAMETERS, VERSION, NOTE),
+        access=RouteAccess.WRITE_CONFIGS,
+        extra_error_codes=("not_found",),
+    )
     async def roll_back(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Roll back a configuration.
 
@@ -430,6 +341,14 @@ class ConfigVersionsApi:
 
     # --- gray releases ---------------------------------------------------------------------------------
 
+    @route(
+        "GET",
+        "/configs/{dataId}/gray",
+        ResponseSpec(200, "The gray releases.", type=GrayVersions),
+        operation_id="gray_configs",
+        parameters=KEY_PARAMETERS,
+        access=RouteAccess.READ_CONFIGS,
+    )
     async def list_gray_versions(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List a configuration's gray releases."""
         key = build_config_key(values)
@@ -442,6 +361,15 @@ class ConfigVersionsApi:
         ]
         return make_json_response(GrayVersions(gray=gray))
 
+    @route(
+        "GET",
+        "/configs/{dataId}/gray/{gray}",
+        TEXT_RESPONSE,
+        operation_id="gray_config",
+        parameters=(*KEY_PARAMETERS, VERSION_NAME_IN_PATH),
+        access=RouteAccess.READ_CONFIGS,
+        extra_error_codes=("not_found",),
+    )
     async def get_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get the content of a gray release or of the regular version.
 
@@ -452,6 +380,17 @@ class ConfigVersionsApi:
         config = await self.find_side(key, values[VERSION_NAME_IN_PATH], "gray")
         return make_config_reply(config, "").make_aiohttp_response()
 
+    @route(
+        "PUT",
+        "/configs/{dataId}/gray/{gray}",
+        ResponseSpec(200, "The gray release was published.", type=GrayVersion),
+        operation_id="publish_gray_config",
+        parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, IPS, CLIENTS, NOTE, BASE_VERSION),
+        body=TEXT_BODY,
+        access=RouteAccess.WRITE_CONFIGS,
+        extra_error_codes=("not_found",),
+        allows_dry_run=True,
+    )
     async def put_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Start or update a gray release.
 
@@ -476,6 +415,15 @@ class ConfigVersionsApi:
             _describe_gray_version(config, describe_written(config, author, ConfigDetails()))
         )
 
+    @route(
+        "PATCH",
+        "/configs/{dataId}/gray/{gray}",
+        ResponseSpec(200, "The gray release was updated.", type=GrayVersion),
+        operation_id="change_gray_config",
+        parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, IPS, CLIENTS),
+        access=RouteAccess.WRITE_CONFIGS,
+        extra_error_codes=("not_found",),
+    )
     async def change_gray_rule(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Change which clients receive a gray release, without changing its content."""
         key, gray = build_config_key(values), values[GRAY_IN_PATH]
@@ -484,6 +432,16 @@ class ConfigVersionsApi:
         config = await self._center.writer.change_rule(key, gray, rule, author=author)
         return make_json_response(_describe_gray_version(config, describe_written(config, author)))
 
+    @route(
+        "DELETE",
+        "/configs/{dataId}/gray/{gray}",
+        ResponseSpec(204, "The gray release was stopped."),
+        operation_id="delete_gray_config",
+        parameters=(*KEY_PARAMETERS, GRAY_IN_PATH),
+        access=RouteAccess.WRITE_CONFIGS,
+        extra_error_codes=("not_found",),
+        allows_dry_run=True,
+    )
     async def delete_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Stop a gray release.
 
@@ -496,6 +454,15 @@ class ConfigVersionsApi:
             raise Problem("not_found", f"configuration {key} has no gray release {gray}", field="gray")
         return web.Response(status=204)
 
+    @route(
+        "POST",
+        "/configs/{dataId}/gray/{gray}/promote",
+        ResponseSpec(200, "The gray release is now the regular version.", type=ConfigInfo),
+        operation_id="promote_gray_config",
+        parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, REPLACED_MD5, NOTE, BASE_VERSION),
+        access=RouteAccess.WRITE_CONFIGS,
+        extra_error_codes=("not_found",),
+    )
     async def promote_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Promote a gray release.
 

@@ -125,8 +125,6 @@ TEXT_BODY: Final = RequestBody(
 TEXT_RESPONSE: Final = ResponseSpec(
     200, "The configuration's content.", type=str, content_type=TEXT, headers=TEXT_HEADERS
 )
-READ_ERRORS: Final = ("not_found", "store_unavailable", "not_supported")
-WRITE_ERRORS: Final = (*READ_ERRORS, "precondition_failed", "conflict", "limit_reached")
 
 # --- parameters ------------------------------------------------------------------------------------------
 

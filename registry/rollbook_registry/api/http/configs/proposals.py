@@ -9,15 +9,13 @@ from rollbook.model.config_responses import ConfigInfo, Proposal, ProposalInfo, 
 from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, ConfigKey
 from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.parameters import NAMESPACE_FILTER, make_integer_parameter
-from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, RouteAccess, route
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     BASE_VERSION,
     KEY_PARAMETERS,
     NOTE,
-    READ_ERRORS,
     REVEAL,
     TEXT_BODY,
-    WRITE_ERRORS,
     authorize_author,
     authorize_config_request,
     build_config_key,
@@ -45,68 +43,20 @@ class ProposalsApi:
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
 
-    def routes(self) -> list[Route]:
-        path = "/configs/{dataId}/proposal"
-        return [
-            Route(
-                "GET",
-                "/config-proposals",
-                operation_id="config_proposals",
-                handler=self.list_proposals,
-                parameters=(NAMESPACE_FILTER,),
-                responses=(ResponseSpec(200, "The proposals that the caller can read.", type=ProposalList),),
-                extra_error_codes=READ_ERRORS[1:],
-                requires_read_access=True,
-            ),
-            Route(
-                "GET",
-                path,
-                operation_id="config_proposal",
-                handler=self.get_proposal,
-                parameters=(*KEY_PARAMETERS, REVEAL),
-                responses=(ResponseSpec(200, "The proposal.", type=Proposal),),
-                extra_error_codes=(*READ_ERRORS, "limit_reached"),
-                requires_read_access=True,
-            ),
-            Route(
-                "PUT",
-                path,
-                operation_id="propose_config",
-                handler=self.put_proposal,
-                parameters=(*KEY_PARAMETERS, NOTE, BASE_VERSION),
-                body=TEXT_BODY,
-                responses=(ResponseSpec(200, "The proposal is waiting for review.", type=ProposalInfo),),
-                extra_error_codes=(*READ_ERRORS[1:], "conflict", "limit_reached"),
-                requires_write_access=True,
-            ),
-            Route(
-                "DELETE",
-                path,
-                operation_id="delete_config_proposal",
-                handler=self.delete_proposal,
-                parameters=KEY_PARAMETERS,
-                responses=(ResponseSpec(204, "The proposal was rejected or withdrawn."),),
-                extra_error_codes=WRITE_ERRORS,
-                requires_write_access=True,
-            ),
-            Route(
-                "POST",
-                f"{path}/publish",
-                operation_id="publish_config_proposal",
-                handler=self.publish_proposal,
-                parameters=(*KEY_PARAMETERS, NOTE, BETA_VERSION, BASE_VERSION),
-                responses=(ResponseSpec(200, "The proposal is now the regular version.", type=ConfigInfo),),
-                extra_error_codes=WRITE_ERRORS,
-                requires_write_access=True,
-            ),
-        ]
-
     async def _authorize(self, request: ApiRequest, key: ConfigKey, access: str, note: str = "") -> Author:
         """Require read access as well, because proposals are about reviewing content."""
         author = await authorize_author(self._center, request, key, note, access=access)
         self._center.access.check_access(await request.authenticate(), key, READ)
         return author._replace(source="")
 
+    @route(
+        "GET",
+        "/config-proposals",
+        ResponseSpec(200, "The proposals that the caller can read.", type=ProposalList),
+        operation_id="config_proposals",
+        parameters=(NAMESPACE_FILTER,),
+        access=RouteAccess.READ_CONFIGS,
+    )
     async def list_proposals(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List pending proposals without their content."""
         self._center.check_enabled()
@@ -116,6 +66,15 @@ class ProposalsApi:
         found = self._center.proposals.list_readable(viewer, values[NAMESPACE_FILTER])
         return make_json_response(ProposalList(proposals=found))
 
+    @route(
+        "GET",
+        "/configs/{dataId}/proposal",
+        ResponseSpec(200, "The proposal.", type=Proposal),
+        operation_id="config_proposal",
+        parameters=(*KEY_PARAMETERS, REVEAL),
+        access=RouteAccess.READ_CONFIGS,
+        extra_error_codes=("not_found", "limit_reached"),
+    )
     async def get_proposal(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a configuration's pending proposal, with its diff against the current regular version."""
         key = build_config_key(values)
@@ -123,6 +82,16 @@ class ProposalsApi:
         proposal = await self._center.proposals.describe(key, viewer, reveal=bool(values[REVEAL]))
         return make_json_response(proposal, headers={"ETag": f'"{proposal.etag}"'})
 
+    @route(
+        "PUT",
+        "/configs/{dataId}/proposal",
+        ResponseSpec(200, "The proposal is waiting for review.", type=ProposalInfo),
+        operation_id="propose_config",
+        parameters=(*KEY_PARAMETERS, NOTE, BASE_VERSION),
+        body=TEXT_BODY,
+        access=RouteAccess.WRITE_RECORDS,
+        extra_error_codes=("limit_reached",),
+    )
     async def put_proposal(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Propose new content for a configuration.
 
@@ -138,6 +107,15 @@ class ProposalsApi:
         viewer = await request.authenticate()
         return make_json_response(self._center.proposals.summarize(key, proposal.record, viewer))
 
+    @route(
+        "DELETE",
+        "/configs/{dataId}/proposal",
+        ResponseSpec(204, "The proposal was rejected or withdrawn."),
+        operation_id="delete_config_proposal",
+        parameters=KEY_PARAMETERS,
+        access=RouteAccess.WRITE_CONFIGS,
+        extra_error_codes=("not_found",),
+    )
     async def delete_proposal(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Reject or withdraw a proposal.
 
@@ -153,6 +131,15 @@ class ProposalsApi:
         )
         return web.Response(status=204)
 
+    @route(
+        "POST",
+        "/configs/{dataId}/proposal/publish",
+        ResponseSpec(200, "The proposal is now the regular version.", type=ConfigInfo),
+        operation_id="publish_config_proposal",
+        parameters=(*KEY_PARAMETERS, NOTE, BETA_VERSION, BASE_VERSION),
+        access=RouteAccess.WRITE_CONFIGS,
+        extra_error_codes=("not_found",),
+    )
     async def publish_proposal(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Publish a proposal.
 

@@ -36,7 +36,6 @@ from rollbook_common.net.http_fast_path import FastPathRequest
 from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body
-from rollbook_registry.api.declarations.dry_run import allow_dry_run
 from rollbook_registry.api.declarations.parameters import split_names
 from rollbook_registry.api.declarations.route_types import (
     HttpReply,
@@ -44,8 +43,10 @@ from rollbook_registry.api.declarations.route_types import (
     ParameterValues,
     RequestBody,
     ResponseSpec,
-    Route,
+    RouteAccess,
     RouteParameter,
+    fast_path_for,
+    route,
 )
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     DATA_ID,
@@ -53,13 +54,11 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     KEY_PARAMETERS,
     MD5,
     NOTE,
-    READ_ERRORS,
     TAG,
     TEXT_BODY,
     TEXT_HEADERS,
     TEXT_RESPONSE,
     WAIT,
-    WRITE_ERRORS,
     authorize_author,
     build_config_key,
     build_details,
@@ -248,103 +247,28 @@ class ConfigsApi:
         self._center = center
         self._long_polls = long_polls
 
-    def routes(self) -> list[Route]:
-        path = "/configs/{dataId}"
-        return [
-            Route(
-                "GET",
-                "/configs",
-                operation_id="configs",
-                handler=self.list_configs,
-                parameters=(
-                    parameters.NAMESPACE_FILTER,
-                    GROUP_PATTERN,
-                    SEARCH,
-                    CONTAINED_TEXT,
-                    TYPES,
-                    TAG_FILTER,
-                    APP_FILTER,
-                    SOURCE_FILTER,
-                    GRAY_FILTER,
-                    AFTER,
-                    CONFIGS_PER_PAGE,
-                ),
-                responses=(
-                    ResponseSpec(
-                        200,
-                        "One page of the matching configurations that the caller can read.",
-                        type=ConfigPage,
-                    ),
-                ),
-                extra_error_codes=("store_unavailable", "not_supported"),
-                requires_read_access=True,
-            ),
-            allow_dry_run(
-                Route(
-                    "POST",
-                    "/configs",
-                    operation_id="write_configs",
-                    handler=self.write_configs,
-                    parameters=(NOTE, IMPORT),
-                    body=RequestBody(
-                        type=ConfigWritesBody,
-                        description=f"Up to {MAX_WRITES} configurations to publish or delete.",
-                        example={"configs": [{"data_id": "a.yaml", "text": "a: 1"}, {"data_id": "b.yaml"}]},
-                    ),
-                    responses=(ResponseSpec(200, "All changes were applied.", type=WrittenConfigs),),
-                    extra_error_codes=WRITE_ERRORS[1:],
-                    requires_write_access=True,
-                )
-            ),
-            Route(
-                "GET",
-                path,
-                operation_id="config",
-                handler=self.get_config,
-                make_fast_path_handler=self.make_get_handler,
-                parameters=(*KEY_PARAMETERS, TAG, WAIT, MD5),
-                responses=(
-                    TEXT_RESPONSE,
-                    ResponseSpec(304, "The client's copy is up to date.", headers=TEXT_HEADERS),
-                ),
-                extra_error_codes=(*READ_ERRORS, "limit_reached"),
-                requires_read_access=True,
-            ),
-            allow_dry_run(
-                Route(
-                    "PUT",
-                    path,
-                    operation_id="publish_config",
-                    handler=self.put_config,
-                    make_fast_path_handler=self.make_put_handler,
-                    parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, NOTE, DETACH, IMPORT),
-                    body=TEXT_BODY,
-                    responses=(
-                        ResponseSpec(
-                            200, "The configuration was updated or was already identical.", type=ConfigInfo
-                        ),
-                        ResponseSpec(201, "The configuration was created.", type=ConfigInfo),
-                    ),
-                    extra_error_codes=WRITE_ERRORS[1:],
-                    requires_write_access=True,
-                )
-            ),
-            allow_dry_run(
-                Route(
-                    "DELETE",
-                    path,
-                    operation_id="delete_config",
-                    handler=self.delete_config,
-                    parameters=(*KEY_PARAMETERS, FORCE),
-                    responses=(ResponseSpec(204, "The configuration was deleted."),),
-                    extra_error_codes=WRITE_ERRORS,
-                    requires_write_access=True,
-                )
-            ),
-        ]
-
-    # --- reading ---------------------------------------------------------------------------------------
-
+    @route(
+        "GET",
+        "/configs",
+        ResponseSpec(
+            200, "One page of the matching configurations that the caller can read.", type=ConfigPage
+        ),
+        operation_id="configs",
+        parameters=(
+            parameters.NAMESPACE_FILTER,
+            GROUP_PATTERN,
+            SEARCH,
+            CONTAINED_TEXT,
+            TYPES,
+            TAG_FILTER,
+            APP_FILTER,
+            SOURCE_FILTER,
+            GRAY_FILTER,
+            AFTER,
+            CONFIGS_PER_PAGE,
+        ),
+        access=RouteAccess.READ_CONFIGS,
+    )
     async def list_configs(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List configurations without their content."""
         self._center.check_enabled()
@@ -381,6 +305,69 @@ class ConfigsApi:
         )
         return await make_large_response(encode_in_parts(fields | {"configs": configs}))
 
+    @route(
+        "POST",
+        "/configs",
+        ResponseSpec(200, "All changes were applied.", type=WrittenConfigs),
+        parameters=(NOTE, IMPORT),
+        body=RequestBody(
+            type=ConfigWritesBody,
+            description=f"Up to {MAX_WRITES} configurations to publish or delete.",
+            example={"configs": [{"data_id": "a.yaml", "text": "a: 1"}, {"data_id": "b.yaml"}]},
+        ),
+        access=RouteAccess.WRITE_CONFIGS,
+        allows_dry_run=True,
+    )
+    async def write_configs(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Publish or delete several configurations atomically."""
+        self._center.check_enabled()
+        identity = await request.authenticate()
+        data = await request.read_limited(MAX_WRITES_BYTES, BATCH_LIMIT)
+        if len(data) > MAX_UNCHECKED_BYTES:
+            # Reject a client without write access before parsing a large batch. Small batches skip this
+            # check, so that the error can name the forbidden configuration.
+            await self._center.confirm_current()
+            self._center.access.check_writes_any(identity)
+        try:
+            await run_paced(check_json_size(data))
+        except Problem:
+            # Name the limits that a batch of this size must be exceeding.
+            accepted = f"a list of at most {MAX_WRITES} configurations with at most {MAX_TAGS} tags each"
+            raise bad_size("configs", "too many values", accepted) from None
+        body = decode_json_body(data, ConfigWritesBody)
+        if not body.configs:
+            raise bad_value("configs", 0, "a list of at least one configuration")
+        if len(body.configs) > MAX_WRITES:
+            raise bad_value(
+                "configs", len(body.configs), f"a list of at most {MAX_WRITES} distinct configurations"
+            )
+        writes, authors = [], []
+        for config in body.configs:
+            key = make_config_key(config.data_id, namespace=config.namespace, group=config.group)
+            author = await authorize_author(self._center, request, key, values[NOTE])
+            writes.append(config.make_write(key, author))
+            authors.append(author)
+        author = author._replace(
+            is_write_only=any(each.is_write_only for each in authors), is_import=bool(values[IMPORT])
+        )
+        written = await self._center.writer.write_all(writes, author=author)
+        published = [
+            describe_written(stored, its_author, write.details)
+            for stored, its_author, write in zip(written, authors, writes, strict=True)
+            if stored is not None
+        ]
+        return make_json_response(WrittenConfigs(configs=published))
+
+    @route(
+        "GET",
+        "/configs/{dataId}",
+        TEXT_RESPONSE,
+        ResponseSpec(304, "The client's copy is up to date.", headers=TEXT_HEADERS),
+        operation_id="config",
+        parameters=(*KEY_PARAMETERS, TAG, WAIT, MD5),
+        access=RouteAccess.READ_CONFIGS,
+        extra_error_codes=("not_found", "limit_reached"),
+    )
     async def get_config(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a configuration's content.
 
@@ -406,6 +393,7 @@ class ConfigsApi:
             raise Problem("not_found", f"configuration {key} does not exist", field="dataId")
         return make_config_reply(config, known).make_aiohttp_response()
 
+    @fast_path_for(get_config)
     def make_get_handler(self, values: ParameterValues) -> ImmediateHandler:
         center, key, tag = self._center, build_config_key(values), values[TAG]
         find_config, can_access = center.catalog.find_config, center.access.can_access
@@ -450,8 +438,63 @@ class ConfigsApi:
         finally:
             subscriptions.remove_listener(listener, has_disconnected=has_disconnected(request.http))
 
-    # --- writing ---------------------------------------------------------------------------------------
+    async def _publish(
+        self,
+        key: ConfigKey,
+        content: bytes,
+        author: Author,
+        details: ConfigDetails,
+        condition: Callable[[StoredConfig | None], None] | None,
+    ) -> HttpReply:
+        existed = False
 
+        def check(current: StoredConfig | None) -> None:
+            nonlocal existed
+            existed = current is not None
+            if condition is not None:
+                condition(current)
+
+        config = await self._center.writer.publish(
+            key, content, author=author, details=details, condition=check
+        )
+        info = describe_written(config, author, details)
+        return HttpReply(200 if existed else 201, dump_json(info), f'"{info.md5}"')
+
+    @route(
+        "PUT",
+        "/configs/{dataId}",
+        ResponseSpec(200, "The configuration was updated or was already identical.", type=ConfigInfo),
+        ResponseSpec(201, "The configuration was created.", type=ConfigInfo),
+        operation_id="publish_config",
+        parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, NOTE, DETACH, IMPORT),
+        body=TEXT_BODY,
+        access=RouteAccess.WRITE_CONFIGS,
+        allows_dry_run=True,
+    )
+    async def put_config(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Publish a configuration.
+
+        Clients that are watching it are notified immediately. To avoid overwriting a concurrent change, send
+        the MD5 hash of the content that you edited in `If-Match`.
+
+        To detect changes to the attributes as well, send the configuration's version number in
+        `If-Config-Version`. With `If-None-Match: *`, the configuration is only created, never replaced. A
+        configuration that a ConfigMap or a bridge manages is read-only and returns 403.
+        """
+        key = build_config_key(values)
+        author = await authorize_author(self._center, request, key, values[NOTE])
+        author = author._replace(is_import=bool(values[IMPORT]))
+        if values[DETACH]:
+            identity = await request.authenticate()
+            permissions.check_can_bridge(identity, "make an imported copy writable")
+            author = author._replace(source="", detaches_copy=True)
+        condition = make_write_condition(request, author)
+        details = build_details(values, request.headers.get(ENCRYPTED_DATA_KEY_HEADER))
+        content = await read_config_text(request)
+        reply = await self._publish(key, content, author, details, condition)
+        return reply.make_aiohttp_response()
+
+    @fast_path_for(put_config)
     def make_put_handler(self, values: ParameterValues) -> ImmediateHandler:
         """Build the fast path handler for plain, unconditional uploads such as those from ``curl -T``."""
         center, key, can_access = self._center, build_config_key(values), self._center.access.can_access
@@ -476,91 +519,15 @@ class ConfigsApi:
 
         return handle
 
-    async def _publish(
-        self,
-        key: ConfigKey,
-        content: bytes,
-        author: Author,
-        details: ConfigDetails,
-        condition: Callable[[StoredConfig | None], None] | None,
-    ) -> HttpReply:
-        existed = False
-
-        def check(current: StoredConfig | None) -> None:
-            nonlocal existed
-            existed = current is not None
-            if condition is not None:
-                condition(current)
-
-        config = await self._center.writer.publish(
-            key, content, author=author, details=details, condition=check
-        )
-        info = describe_written(config, author, details)
-        return HttpReply(200 if existed else 201, dump_json(info), f'"{info.md5}"')
-
-    async def put_config(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """Publish a configuration.
-
-        Clients that are watching it are notified immediately. To avoid overwriting a concurrent change, send
-        the MD5 hash of the content that you edited in `If-Match`.
-
-        To detect changes to the attributes as well, send the configuration's version number in
-        `If-Config-Version`. With `If-None-Match: *`, the configuration is only created, never replaced. A
-        configuration that a ConfigMap or a bridge manages is read-only and returns 403.
-        """
-        key = build_config_key(values)
-        author = await authorize_author(self._center, request, key, values[NOTE])
-        author = author._replace(is_import=bool(values[IMPORT]))
-        if values[DETACH]:
-            identity = await request.authenticate()
-            permissions.check_can_bridge(identity, "make an imported copy writable")
-            author = author._replace(source="", detaches_copy=True)
-        condition = make_write_condition(request, author)
-        details = build_details(values, request.headers.get(ENCRYPTED_DATA_KEY_HEADER))
-        content = await read_config_text(request)
-        reply = await self._publish(key, content, author, details, condition)
-        return reply.make_aiohttp_response()
-
-    async def write_configs(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """Publish or delete several configurations atomically."""
-        self._center.check_enabled()
-        identity = await request.authenticate()
-        data = await request.read_limited(MAX_WRITES_BYTES, BATCH_LIMIT)
-        if len(data) > MAX_UNCHECKED_BYTES:
-            # Reject a client without write access before parsing a large batch. Small batches skip this
-            # check, so that the error can name the forbidden configuration.
-            await self._center.confirm_current()
-            self._center.access.check_writes_any(identity)
-        try:
-            await run_paced(check_json_size(data))
-        except Problem:
-            # Name the limits that a batch of this size must be exceeding.
-            accepted = f"a list of at most {MAX_WRITES} configurations with at most {MAX_TAGS} tags each"
-            raise bad_size("configs", "too many values", accepted) from None
-        body = decode_json_body(data, ConfigWritesBody)
-        if not body.configs:
-            raise bad_value("configs", 0, "a list of at least one configuration")
-        if len(body.configs) > MAX_WRITES:
-            raise bad_value(
-                "configs", len(body.configs), f"a list of at most {MAX_WRITES} distinct configurations"
-            )
-        writes, authors = [], []
-        for config in body.configs:
-            key = make_config_key(config.data_id, namespace=config.namespace, group=config.group)
-            author = await authorize_author(self._center, request, key, values[NOTE])
-            writes.append(config.make_write(key, author))
-            authors.append(author)
-        author = author._replace(
-            is_write_only=any(each.is_write_only for each in authors), is_import=bool(values[IMPORT])
-        )
-        written = await self._center.writer.write_all(writes, author=author)
-        published = [
-            describe_written(stored, its_author, write.details)
-            for stored, its_author, write in zip(written, authors, writes, strict=True)
-            if stored is not None
-        ]
-        return make_json_response(WrittenConfigs(configs=published))
-
+    @route(
+        "DELETE",
+        "/configs/{dataId}",
+        ResponseSpec(204, "The configuration was deleted."),
+        parameters=(*KEY_PARAMETERS, FORCE),
+        access=RouteAccess.WRITE_CONFIGS,
+        extra_error_codes=("not_found",),
+        allows_dry_run=True,
+    )
     async def delete_config(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a configuration and its gray releases.
 

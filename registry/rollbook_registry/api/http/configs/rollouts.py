@@ -16,13 +16,14 @@ from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_common.api.rollout_updates import MAX_CONFIGS_PER_UPDATE, RolloutPage, RolloutUpdate
 from rollbook_common.kubernetes.namespace_registration_rules import KUBERNETES_NAMESPACE_REGEX
 from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body
-from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, ResponseSpec, Route
-from rollbook_registry.api.http.configs.parameters_and_etags import (
-    READ_ERRORS,
-    WRITE_ERRORS,
-    authorize_author,
-    make_config_info,
+from rollbook_registry.api.declarations.route_types import (
+    ParameterValues,
+    RequestBody,
+    ResponseSpec,
+    RouteAccess,
+    route,
 )
+from rollbook_registry.api.http.configs.parameters_and_etags import authorize_author, make_config_info
 from rollbook_registry.api.http.configs.read_and_publish import MAX_WRITES_BYTES
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.audit import audit_as, clean_text, get_audited_request
@@ -45,38 +46,13 @@ class RolloutsApi:
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "GET",
-                "/config-rollouts",
-                operation_id="config_rollouts",
-                handler=self.list_rollouts,
-                responses=(
-                    ResponseSpec(200, "The configurations that the caller can read.", type=RolloutPage),
-                ),
-                extra_error_codes=READ_ERRORS[1:],
-                requires_read_access=True,
-            ),
-            Route(
-                "POST",
-                "/config-rollouts",
-                operation_id="update_config_rollout",
-                handler=self.update_rollout,
-                body=RequestBody(
-                    type=RolloutUpdate,
-                    description="The next state, and the configurations that it applies to.",
-                    example={
-                        "state": "canceled",
-                        "configs": [{"namespace": "public", "group": "DEFAULT_GROUP", "data_id": "a.yaml"}],
-                    },
-                ),
-                responses=(ResponseSpec(204, "The rollout was updated."),),
-                extra_error_codes=WRITE_ERRORS,
-                requires_write_access=True,
-            ),
-        ]
-
+    @route(
+        "GET",
+        "/config-rollouts",
+        ResponseSpec(200, "The configurations that the caller can read.", type=RolloutPage),
+        operation_id="config_rollouts",
+        access=RouteAccess.READ_CONFIGS,
+    )
     async def list_rollouts(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the configurations that differ from their ConfigMaps because of a staged rollout."""
         center = self._center
@@ -95,6 +71,22 @@ class RolloutsApi:
             page.default_namespace = rules.default_registry_namespace(kubernetes_namespace)
         return make_json_response(page)
 
+    @route(
+        "POST",
+        "/config-rollouts",
+        ResponseSpec(204, "The rollout was updated."),
+        operation_id="update_config_rollout",
+        body=RequestBody(
+            type=RolloutUpdate,
+            description="The next state, and the configurations that it applies to.",
+            example={
+                "state": "canceled",
+                "configs": [{"namespace": "public", "group": "DEFAULT_GROUP", "data_id": "a.yaml"}],
+            },
+        ),
+        access=RouteAccess.WRITE_CONFIGS,
+        extra_error_codes=("not_found",),
+    )
     async def update_rollout(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """Advance or end the rollout of a ConfigMap, atomically for all of the listed configurations.
 

@@ -13,8 +13,9 @@ from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.route_types import (
     ParameterValues,
     ResponseSpec,
-    Route,
+    RouteAccess,
     RouteParameter,
+    route,
 )
 from rollbook_registry.api.http.configs.read_and_publish import AFTER, GROUP_PATTERN
 from rollbook_registry.api.serving.middleware import make_json_response
@@ -52,20 +53,14 @@ class ConfigSearchApi:
         self._center = center
         self._search = ContentSearch(center)
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "GET",
-                "/config-search",
-                operation_id="search_configs",
-                handler=self.search_configs,
-                parameters=(TEXT, parameters.NAMESPACE_FILTER, GROUP_PATTERN, USES, AFTER),
-                responses=(ResponseSpec(200, "One page of results.", type=ConfigMatches),),
-                extra_error_codes=("store_unavailable", "not_supported", "limit_reached"),
-                requires_read_access=True,
-            )
-        ]
-
+    @route(
+        "GET",
+        "/config-search",
+        ResponseSpec(200, "One page of results.", type=ConfigMatches),
+        parameters=(TEXT, parameters.NAMESPACE_FILTER, GROUP_PATTERN, USES, AFTER),
+        access=RouteAccess.READ_CONFIGS,
+        extra_error_codes=("limit_reached",),
+    )
     async def search_configs(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Search the data IDs, content and keys of configurations.
 

@@ -13,7 +13,7 @@ from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody
 from rollbook_registry.api.http.records.authorization import RecordAuthorizer
 from rollbook_registry.api.http.records.route_builders import Description, read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
@@ -66,24 +66,12 @@ class NamespacesApi:
         self._record_service = record_service
         self._record_writer = record_writer
 
-    def routes(self) -> list[Route]:
-        namespace = "/namespaces/{namespace}"
-        namespace_body = RequestBody(
-            type=NamespaceBody, description="The new namespace record.", example={"title": "Test"}
-        )
-        # fmt: off
-        return [
-            read_route("/namespaces", "namespaces", self.list_namespaces,
-                       Namespaces, "The readable namespaces that have a record or are not empty."),
-            read_route(f"{namespace}/pod-access", "pod_access", self.describe_pod_access,
-                       PodAccess, "Which pods can use the namespace.", is_record=False),
-            write_route("PUT", namespace, "set_namespace", self.set_namespace,
-                        NamespaceShown, "The namespace record was saved.", body=namespace_body),
-            write_route("DELETE", namespace, "delete_namespace", self.delete_namespace,
-                        None, "The namespace record was deleted.", "not_found"),
-        ]
-        # fmt: on
-
+    @read_route(
+        "/namespaces",
+        "namespaces",
+        Namespaces,
+        "The readable namespaces that have a record or are not empty.",
+    )
     async def list_namespaces(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the namespaces in which the caller is allowed to read services or configurations.
 
@@ -110,6 +98,13 @@ class NamespacesApi:
             (self._describe_namespace(n, can_read, with_author=can_see_authors(identity)) for n in names),
         )
 
+    @read_route(
+        "/namespaces/{namespace}/pod-access",
+        "pod_access",
+        PodAccess,
+        "Which pods can use the namespace.",
+        is_record=False,
+    )
     async def describe_pod_access(self, _: ApiRequest, values: ParameterValues) -> web.Response:
         """Report whether the namespace rules let pods use a namespace, which does not need to exist."""
         rules = self._settings.namespace_rules
@@ -117,6 +112,16 @@ class NamespacesApi:
             return make_json_response(PodAccess(pods="absent"))
         return make_json_response(PodAccess(pods=rules.find_pod_access(values[parameters.NAMESPACE_IN_PATH])))
 
+    @write_route(
+        "PUT",
+        "/namespaces/{namespace}",
+        "set_namespace",
+        NamespaceShown,
+        "The namespace record was saved.",
+        body=RequestBody(
+            type=NamespaceBody, description="The new namespace record.", example={"title": "Test"}
+        ),
+    )
     async def set_namespace(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Set a namespace's description and quotas.
 
@@ -135,6 +140,14 @@ class NamespacesApi:
             self._describe_namespace(namespace, with_author=await request.can_see_authors())
         )
 
+    @write_route(
+        "DELETE",
+        "/namespaces/{namespace}",
+        "delete_namespace",
+        None,
+        "The namespace record was deleted.",
+        "not_found",
+    )
     async def delete_namespace(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a namespace's description and quotas.
 

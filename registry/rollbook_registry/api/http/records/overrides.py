@@ -15,7 +15,7 @@ from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body, describe_limits
-from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, Route, RouteParameter
+from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, RouteParameter
 from rollbook_registry.api.http.records.authorization import RecordAuthorizer
 from rollbook_registry.api.http.records.route_builders import Description, Metadata, read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
@@ -90,42 +90,15 @@ class OverridesApi:
         self._record_service = record_service
         self._override_writer = override_writer
 
-    def routes(self) -> list[Route]:
-        instance = "/services/{service}/instances/{key}"
-        override_body = RequestBody(
-            type=OverrideBody,
-            description="The new override, which replaces any existing override.",
-            example={"weight": 0.5},
-            additional_schema=_OVERRIDE_NOT_EMPTY,
-        )
-        reason_body = RequestBody(
-            type=ReasonBody,
-            description="The reason for taking the instance offline.",
-            required=False,
-            example={"reason": "disk swap"},
-        )
-        # fmt: off
-        return [
-            read_route("/overrides", "overrides", self.list_overrides,
-                       Overrides, "The overrides.", parameters.NAMESPACE, ALL_NAMESPACES, ONLY_PRESENT),
-            read_route("/memberships", "memberships", self.list_memberships,
-                       Memberships, "The instances.", MEMBER_NAME, parameters.NAMESPACE),
-            read_route(f"{instance}/override", "override", self.get_override,
-                       OverrideShown, "The override."),
-            write_route("PUT", f"{instance}/override", "set_override", self.set_override,
-                        OverrideShown, "The override was saved.", "pod_gone", "conflict",
-                        "unknown_instance", "limit_reached", body=override_body),
-            write_route("DELETE", f"{instance}/override", "delete_override", self.delete_override,
-                        None, "The override was deleted, and the registered values apply again.",
-                        "not_found", "conflict"),
-            write_route("POST", f"{instance}/offline", "offline", self.take_offline,
-                        OverrideShown, "The instance is offline.", "pod_gone", "conflict",
-                        "unknown_instance", "limit_reached", body=reason_body),
-            write_route("POST", f"{instance}/online", "online", self.take_online,
-                        None, "The instance is no longer marked offline.", "conflict"),
-        ]
-        # fmt: on
-
+    @read_route(
+        "/overrides",
+        "overrides",
+        Overrides,
+        "The overrides.",
+        parameters.NAMESPACE,
+        ALL_NAMESPACES,
+        ONLY_PRESENT,
+    )
     async def list_overrides(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the overrides in one namespace or in all namespaces."""
         self._record_service.check_records_known()
@@ -152,6 +125,9 @@ class OverridesApi:
         )
         return await make_list_response("overrides", found)
 
+    @read_route(
+        "/memberships", "memberships", Memberships, "The instances.", MEMBER_NAME, parameters.NAMESPACE
+    )
     async def list_memberships(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the instances of a pod or an address in all of its services.
 
@@ -166,6 +142,7 @@ class OverridesApi:
         settled = self._registry.subscriptions.initial_sync_complete  # the sync can end during the search
         return make_json_response(msgspec.structs.replace(await run_paced(steps), settled=settled))
 
+    @read_route("/services/{service}/instances/{key}/override", "override", OverrideShown, "The override.")
     async def get_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get an instance's override.
 
@@ -180,6 +157,22 @@ class OverridesApi:
             raise _make_missing_error(ref)
         return self._make_override_response(ref, with_author=with_author)
 
+    @write_route(
+        "PUT",
+        "/services/{service}/instances/{key}/override",
+        "set_override",
+        OverrideShown,
+        "The override was saved.",
+        "pod_gone",
+        "unknown_instance",
+        "limit_reached",
+        body=RequestBody(
+            type=OverrideBody,
+            description="The new override, which replaces any existing override.",
+            example={"weight": 0.5},
+            additional_schema=_OVERRIDE_NOT_EMPTY,
+        ),
+    )
     async def set_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or replace an instance's override.
 
@@ -207,6 +200,14 @@ class OverridesApi:
         await self._override_writer.write_override(ref, override, precondition=precondition)
         return self._make_override_response(ref)
 
+    @write_route(
+        "DELETE",
+        "/services/{service}/instances/{key}/override",
+        "delete_override",
+        None,
+        "The override was deleted, and the registered values apply again.",
+        "not_found",
+    )
     async def delete_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete an instance's override.
 
@@ -224,6 +225,22 @@ class OverridesApi:
             raise _make_missing_error(ref)
         return web.Response(status=204)
 
+    @write_route(
+        "POST",
+        "/services/{service}/instances/{key}/offline",
+        "offline",
+        OverrideShown,
+        "The instance is offline.",
+        "pod_gone",
+        "unknown_instance",
+        "limit_reached",
+        body=RequestBody(
+            type=ReasonBody,
+            description="The reason for taking the instance offline.",
+            required=False,
+            example={"reason": "disk swap"},
+        ),
+    )
     async def take_offline(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Take an instance offline.
 
@@ -241,6 +258,13 @@ class OverridesApi:
         )
         return self._make_override_response(ref)
 
+    @write_route(
+        "POST",
+        "/services/{service}/instances/{key}/online",
+        "online",
+        None,
+        "The instance is no longer marked offline.",
+    )
     async def take_online(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Bring an instance back online.
 

@@ -12,7 +12,7 @@ from rollbook_common.api.responses import PersistentInstanceListed, PersistentIn
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import ParameterValues, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues
 from rollbook_registry.api.http.records.authorization import RecordAuthorizer
 from rollbook_registry.api.http.records.route_builders import read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
@@ -43,18 +43,13 @@ class PersistentInstancesApi:
         self._record_service = record_service
         self._record_writer = record_writer
 
-    def routes(self) -> list[Route]:
-        instance = "/services/{service}/instances/{key}"
-        # fmt: off
-        return [
-            read_route("/persistent-instances", "persistent_instances", self.list_persistent_instances,
-                       PersistentInstances, "The persistent instances.", parameters.NAMESPACE_FILTER),
-            write_route("DELETE", f"{instance}/definition", "delete_instance_record",
-                        self.delete_instance_record, None, "The persistent instance was deleted.",
-                        "unknown_instance"),
-        ]
-        # fmt: on
-
+    @read_route(
+        "/persistent-instances",
+        "persistent_instances",
+        PersistentInstances,
+        "The persistent instances.",
+        parameters.NAMESPACE_FILTER,
+    )
     async def list_persistent_instances(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List persistent instances.
 
@@ -77,6 +72,14 @@ class PersistentInstancesApi:
             ),
         )
 
+    @write_route(
+        "DELETE",
+        "/services/{service}/instances/{key}/definition",
+        "delete_instance_record",
+        None,
+        "The persistent instance was deleted.",
+        "unknown_instance",
+    )
     async def delete_instance_record(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a persistent instance.
 

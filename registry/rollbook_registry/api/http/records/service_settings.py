@@ -21,7 +21,7 @@ from rollbook.model.traffic_split import MAX_SUBSETS, Subset
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody
 from rollbook_registry.api.http.records.authorization import RecordAuthorizer, is_operator_request
 from rollbook_registry.api.http.records.route_builders import Metadata, read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
@@ -105,25 +105,13 @@ class ServiceSettingsApi:
         self._record_service = record_service
         self._record_writer = record_writer
 
-    def routes(self) -> list[Route]:
-        settings = "/services/{service}/settings"
-        settings_body = RequestBody(
-            type=SettingsBody,
-            description="The new settings, which replace all existing settings.",
-            example={"protect_threshold": 0.3, "balancing": {"strategy": "least-connections"}},
-        )
-        # fmt: off
-        return [
-            read_route("/settings", "all_settings", self.list_settings,
-                       AllSettings, "The services that have settings.", parameters.NAMESPACE_FILTER),
-            read_route(settings, "settings", self.get_settings, ServiceSettings, "The service's settings."),
-            write_route("PUT", settings, "set_settings", self.set_settings,
-                        ServiceSettings, "The settings were saved.", "limit_reached", body=settings_body),
-            write_route("DELETE", settings, "delete_settings", self.delete_settings,
-                        None, "The settings were deleted, and the defaults apply again.", "not_found"),
-        ]
-        # fmt: on
-
+    @read_route(
+        "/settings",
+        "all_settings",
+        AllSettings,
+        "The services that have settings.",
+        parameters.NAMESPACE_FILTER,
+    )
     async def list_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the settings of all services that have any."""
         self._record_service.check_records_known()
@@ -147,6 +135,7 @@ class ServiceSettingsApi:
         )
         return await make_list_response("services", found)
 
+    @read_route("/services/{service}/settings", "settings", ServiceSettings, "The service's settings.")
     async def get_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a service's settings."""
         self._record_service.check_records_known()
@@ -156,6 +145,19 @@ class ServiceSettingsApi:
             present_record(settings, with_author=with_author), headers={"ETag": compute_etag(settings)}
         )
 
+    @write_route(
+        "PUT",
+        "/services/{service}/settings",
+        "set_settings",
+        ServiceSettings,
+        "The settings were saved.",
+        "limit_reached",
+        body=RequestBody(
+            type=SettingsBody,
+            description="The new settings, which replace all existing settings.",
+            example={"protect_threshold": 0.3, "balancing": {"strategy": "least-connections"}},
+        ),
+    )
     async def set_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or replace a service's settings.
 
@@ -179,6 +181,14 @@ class ServiceSettingsApi:
             await self._record_writer.write_service_settings(key, settings, precondition=precondition)
         return make_json_response(settings)
 
+    @write_route(
+        "DELETE",
+        "/services/{service}/settings",
+        "delete_settings",
+        None,
+        "The settings were deleted, and the defaults apply again.",
+        "not_found",
+    )
     async def delete_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a service's settings.
 

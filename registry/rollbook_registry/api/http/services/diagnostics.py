@@ -30,7 +30,7 @@ from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, route
 from rollbook_registry.api.rejected_clients import merge_rejections
 from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.serving.middleware import make_json_response
@@ -99,102 +99,12 @@ class DiagnosticsApi:
         self._data_dir = data_dir
         self._describe_nacos_clients = describe_nacos_clients
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "GET",
-                "/events",
-                handler=self.list_recent_events,
-                parameters=(parameters.NAMESPACE_FILTER, parameters.GROUP_FILTER, EVENT_LIMIT),
-                responses=(ResponseSpec(200, "The most recent events, newest first.", type=RecentEvents),),
-            ),
-            Route(
-                "GET",
-                "/services/{service}/events",
-                operation_id="events",
-                handler=self.list_events,
-                parameters=(*parameters.SERVICE_PARAMETERS, EVENT_LIMIT),
-                responses=(ResponseSpec(200, "The most recent events, newest first.", type=ServiceEvents),),
-            ),
-            Route(
-                "GET",
-                "/services/{service}/instances/{key}/explain",
-                operation_id="explain",
-                handler=self.explain_instance,
-                parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS),
-                responses=(
-                    ResponseSpec(
-                        200, "The explanation and the instance's recent events.", type=ExplainedInstance
-                    ),
-                ),
-            ),
-            Route(
-                "GET",
-                "/services/{service}/split-callers",
-                handler=self.list_split_callers,
-                parameters=parameters.SERVICE_PARAMETERS,
-                responses=(
-                    ResponseSpec(200, "The matching subscribers on all replicas.", type=SplitCallers),
-                ),
-            ),
-            Route(
-                "GET",
-                "/services/{service}/pods",
-                handler=self.list_instance_pods,
-                parameters=parameters.SERVICE_PARAMETERS,
-                responses=(ResponseSpec(200, "The names of the pods.", type=InstancePods),),
-            ),
-            Route(
-                "GET",
-                "/services/{service}/private-instances",
-                handler=self.list_private_instances,
-                parameters=parameters.SERVICE_PARAMETERS,
-                responses=(ResponseSpec(200, "The private instances.", type=PrivateInstanceReport),),
-            ),
-            Route(
-                "GET",
-                "/drift",
-                operation_id="drift",
-                handler=self.report_drift,
-                responses=(
-                    ResponseSpec(
-                        200,
-                        "Pods that are ready but send no heartbeats, are gone but still send heartbeats, or "
-                        "have been terminating for too long.",
-                        type=DriftReport,
-                    ),
-                ),
-            ),
-            Route(
-                "GET",
-                "/client-problems",
-                handler=self.list_nacos_client_problems,
-                responses=(
-                    ResponseSpec(200, "The matching clients on all replicas.", type=NacosClientReport),
-                ),
-            ),
-            Route(
-                "GET",
-                "/rejections",
-                operation_id="rejections",
-                handler=self.list_rejections,
-                responses=(ResponseSpec(200, "The rejections on all replicas.", type=RejectionReport),),
-            ),
-            Route(
-                "GET",
-                "/cluster",
-                operation_id="cluster",
-                handler=self.describe_cluster,
-                responses=(
-                    ResponseSpec(
-                        200,
-                        "The state of the replicas, as seen by the replica that responds.",
-                        type=ClusterView,
-                    ),
-                ),
-            ),
-        ]
-
+    @route(
+        "GET",
+        "/events",
+        ResponseSpec(200, "The most recent events, newest first.", type=RecentEvents),
+        parameters=(parameters.NAMESPACE_FILTER, parameters.GROUP_FILTER, EVENT_LIMIT),
+    )
     async def list_recent_events(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the recent events of all services that the client can read.
 
@@ -214,6 +124,13 @@ class DiagnosticsApi:
                 events.append(RecentEvent(namespace=namespace, group=group, service=name, **fields))
         return make_json_response(RecentEvents(events=events[: values[EVENT_LIMIT]]))
 
+    @route(
+        "GET",
+        "/services/{service}/events",
+        ResponseSpec(200, "The most recent events, newest first.", type=ServiceEvents),
+        operation_id="events",
+        parameters=(*parameters.SERVICE_PARAMETERS, EVENT_LIMIT),
+    )
     async def list_events(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the recent events of a service's instances and settings.
 
@@ -232,6 +149,13 @@ class DiagnosticsApi:
             )
         )
 
+    @route(
+        "GET",
+        "/services/{service}/instances/{key}/explain",
+        ResponseSpec(200, "The explanation and the instance's recent events.", type=ExplainedInstance),
+        operation_id="explain",
+        parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS),
+    )
     async def explain_instance(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Explain an instance's state, or why it is missing from the instance list."""
         ref = parameters.build_instance_ref(values)
@@ -250,6 +174,12 @@ class DiagnosticsApi:
             )
         )
 
+    @route(
+        "GET",
+        "/services/{service}/split-callers",
+        ResponseSpec(200, "The matching subscribers on all replicas.", type=SplitCallers),
+        parameters=parameters.SERVICE_PARAMETERS,
+    )
     async def list_split_callers(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the subscribers of a service that are not known to follow traffic splits.
 
@@ -284,6 +214,12 @@ class DiagnosticsApi:
             )
         )
 
+    @route(
+        "GET",
+        "/services/{service}/pods",
+        ResponseSpec(200, "The names of the pods.", type=InstancePods),
+        parameters=parameters.SERVICE_PARAMETERS,
+    )
     async def list_instance_pods(self, _: ApiRequest, values: ParameterValues) -> web.Response:
         """Name the pods whose applications have registered themselves in a service.
 
@@ -298,11 +234,28 @@ class DiagnosticsApi:
                 pods[instance.key] = pod.report.entry.instance_id
         return make_json_response(InstancePods(pods=pods))
 
+    @route(
+        "GET",
+        "/services/{service}/private-instances",
+        ResponseSpec(200, "The private instances.", type=PrivateInstanceReport),
+        parameters=parameters.SERVICE_PARAMETERS,
+    )
     async def list_private_instances(self, _: ApiRequest, values: ParameterValues) -> web.Response:
         """List the instances that Nacos clients have registered outside the namespace's shared networks."""
         key = parameters.build_service_key(values)
         return make_json_response(describe_private_instances(self._registry, key))
 
+    @route(
+        "GET",
+        "/drift",
+        ResponseSpec(
+            200,
+            "Pods that are ready but send no heartbeats, are gone but still send heartbeats, or "
+            "have been terminating for too long.",
+            type=DriftReport,
+        ),
+        operation_id="drift",
+    )
     async def report_drift(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List pods whose state in the registry disagrees with Kubernetes."""
         registry, can_read = self._registry, await find_service_filter(request)
@@ -312,6 +265,11 @@ class DiagnosticsApi:
         report = {"disagreements": found, "operator_connected": registry.catalog.operators.has_operator}
         return await make_large_response(encode_in_parts(report))
 
+    @route(
+        "GET",
+        "/client-problems",
+        ResponseSpec(200, "The matching clients on all replicas.", type=NacosClientReport),
+    )
     async def list_nacos_client_problems(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the Nacos clients that cannot connect, or can fail calls during a rolling update."""
         can_read = await find_service_filter(request)
@@ -355,6 +313,12 @@ class DiagnosticsApi:
             )
         )
 
+    @route(
+        "GET",
+        "/rejections",
+        ResponseSpec(200, "The rejections on all replicas.", type=RejectionReport),
+        operation_id="rejections",
+    )
     async def list_rejections(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the settings that have caused clients to be rejected in the last 10 minutes.
 
@@ -363,6 +327,14 @@ class DiagnosticsApi:
         viewer = await request.authenticate()
         return make_json_response(await collect_rejections(self._context, self._replication, viewer))
 
+    @route(
+        "GET",
+        "/cluster",
+        ResponseSpec(
+            200, "The state of the replicas, as seen by the replica that responds.", type=ClusterView
+        ),
+        operation_id="cluster",
+    )
     async def describe_cluster(self, _: ApiRequest, __: ParameterValues) -> web.Response:
         """Get the status of the registry's replicas.
 

@@ -33,7 +33,7 @@ from rollbook_common.program.pacing import select_paced
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body
-from rollbook_registry.api.declarations.dry_run import DRY_RUN, allow_dry_run
+from rollbook_registry.api.declarations.dry_run import DRY_RUN
 from rollbook_registry.api.declarations.route_types import (
     FastPathReply,
     HttpReply,
@@ -41,16 +41,15 @@ from rollbook_registry.api.declarations.route_types import (
     ParameterValues,
     RequestBody,
     ResponseSpec,
-    Route,
+    RouteAccess,
+    fast_path_for,
+    route,
 )
 from rollbook_registry.api.http.records.persistent_instances import PersistentInstancesApi
 from rollbook_registry.api.serving.json_stream import make_large_response
 from rollbook_registry.api.serving.list_cache import ServiceListCache
 from rollbook_registry.api.serving.long_polls import LongPolls
-from rollbook_registry.api.serving.middleware import (
-    dump_json,
-    make_json_response,
-)
+from rollbook_registry.api.serving.middleware import dump_json, make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter
 from rollbook_registry.auth.audit import audit_as, get_audited_request, name_registrant, note_effect
 from rollbook_registry.auth.core import permissions
@@ -151,6 +150,32 @@ class InstanceChange(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     check: Check | None = None
 
 
+_HEARTBEAT_REPLY: Final = HttpReply(202)
+_DEREGISTERED_REPLY: Final = HttpReply(204)
+_PERSISTENT_INSTANCE_RULES: Final = {
+    "if": {"properties": {"ephemeral": {"const": False}}, "required": ["ephemeral"]},
+    "then": {"properties": {"owner": {"const": ""}}},
+    "else": {"properties": {"check": {"type": "null"}, "port": {"minimum": 1}}},
+}
+_REVISION_HEADER: Final = {"ETag": "The revision of the instance list, in quotes."}
+
+_EXAMPLE_BODY: Final = {"ip": "10.0.0.7", "port": 8080, "metadata": {"version": "2"}}
+_EXAMPLE_RESULT: Final = RegistrationResult(
+    instance=Instance(
+        key=InstanceKey("10.0.0.7:8080:DEFAULT"), ip="10.0.0.7", port=8080, metadata={"version": "2"}
+    ),
+    term=1,
+)
+_EXAMPLE_LIST: Final = ServiceList(
+    namespace=DEFAULT_NAMESPACE,
+    group=DEFAULT_GROUP,
+    service="orders",
+    revision="3cf37261.7",
+    settled=True,
+    instances=[_EXAMPLE_RESULT.instance],
+)
+
+
 class InstancesApi:
     """Serves each request either through aiohttp or through the fast path, with the same result.
 
@@ -170,149 +195,13 @@ class InstancesApi:
         self._long_polls = long_polls
         self._heartbeat_counts = context.metrics.heartbeats.counts
 
-    def routes(self) -> list[Route]:
-        instances = "/services/{service}/instances"
-        revision = {"ETag": "The revision of the instance list, in quotes."}
-        return [
-            Route(
-                "GET",
-                "/services",
-                operation_id="services",
-                handler=self.list_services,
-                parameters=(parameters.NAMESPACE, parameters.GROUP_FILTER, PAGE, SERVICES_PER_PAGE),
-                responses=(
-                    ResponseSpec(200, "One page of services, sorted by group and name.", type=ServicePage),
-                ),
-            ),
-            Route(
-                "GET",
-                "/services/{service}",
-                operation_id="service",
-                handler=self.list_instances,
-                make_fast_path_handler=self.make_list_handler,
-                parameters=(
-                    *parameters.SERVICE_PARAMETERS,
-                    *parameters.FILTER_PARAMETERS,
-                    parameters.WAIT,
-                    parameters.REVISION,
-                ),
-                responses=(
-                    ResponseSpec(
-                        200,
-                        "The instance list. It includes unhealthy instances unless they are filtered out.",
-                        type=ServiceList,
-                        headers=revision,
-                        example=_EXAMPLE_LIST,
-                    ),
-                    ResponseSpec(304, "The current revision matches `If-None-Match`.", headers=revision),
-                ),
-                extra_error_codes=("limit_reached",),
-            ),
-            allow_dry_run(
-                Route(
-                    "POST",
-                    instances,
-                    operation_id="register",
-                    handler=self.register_instance,
-                    make_fast_path_handler=self.make_register_handler,
-                    parameters=parameters.SERVICE_PARAMETERS,
-                    body=RequestBody(
-                        type=InstanceBody,
-                        description="The instance to register.",
-                        example=_EXAMPLE_BODY,
-                        additional_schema=_PERSISTENT_INSTANCE_RULES,
-                    ),
-                    responses=(
-                        ResponseSpec(
-                            201,
-                            "The instance was registered.",
-                            type=RegistrationResult,
-                            example=_EXAMPLE_RESULT,
-                        ),
-                    ),
-                    extra_error_codes=(
-                        "pod_terminating",
-                        "pod_gone",
-                        "limit_reached",
-                        "store_unavailable",
-                        "not_supported",
-                        "conflict",
-                        "precondition_failed",
-                    ),
-                    requires_write_access=True,
-                )
-            ),
-            Route(
-                "PUT",
-                instances + "/{key}/beat",
-                operation_id="beat",
-                handler=self.receive_heartbeat,
-                make_fast_path_handler=self.make_heartbeat_handler,
-                parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS, TERM),
-                body=RequestBody(
-                    type=InstanceBody,
-                    description="The instance to register if it is unknown. It must match the key in the "
-                    "URL.",
-                    required=False,
-                    example=_EXAMPLE_BODY,
-                ),
-                responses=(
-                    ResponseSpec(202, "The heartbeat was recorded, or the instance will be registered."),
-                ),
-                extra_error_codes=(
-                    "unknown_instance",
-                    "lease_ended",
-                    "stale_term",
-                    "pod_terminating",
-                    "pod_gone",
-                    "limit_reached",
-                ),
-                requires_write_access=True,
-            ),
-            Route(
-                "PATCH",
-                instances + "/{key}",
-                operation_id="change",
-                handler=self.change_instance,
-                parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS),
-                body=RequestBody(
-                    type=InstanceChange, description="The fields to update.", example={"weight": 2.0}
-                ),
-                responses=(
-                    ResponseSpec(
-                        200, "The instance was updated.", type=RegistrationResult, example=_EXAMPLE_RESULT
-                    ),
-                ),
-                extra_error_codes=(
-                    "unknown_instance",
-                    "pod_terminating",
-                    "pod_gone",
-                    "store_unavailable",
-                    "not_supported",
-                    "conflict",
-                ),
-                requires_write_access=True,
-            ),
-            Route(
-                "DELETE",
-                instances + "/{key}",
-                operation_id="deregister",
-                handler=self.deregister_instance,
-                make_fast_path_handler=self.make_deregister_handler,
-                parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS, FORCE),
-                responses=(ResponseSpec(204, "The instance was deregistered."),),
-                extra_error_codes=(
-                    "unknown_instance",
-                    "store_unavailable",
-                    "registry_unreachable",
-                    "not_supported",
-                    "precondition_failed",
-                    "conflict",
-                ),
-                requires_write_access=True,
-            ),
-        ]
-
+    @route(
+        "GET",
+        "/services",
+        ResponseSpec(200, "One page of services, sorted by group and name.", type=ServicePage),
+        operation_id="services",
+        parameters=(parameters.NAMESPACE, parameters.GROUP_FILTER, PAGE, SERVICES_PER_PAGE),
+    )
     async def list_services(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the services in a namespace, with their instance counts."""
         group, page, size = values[parameters.GROUP_FILTER], values[PAGE], values[SERVICES_PER_PAGE]
@@ -335,6 +224,26 @@ class InstancesApi:
         ]
         return make_json_response(ServicePage(total=len(services), page=page, size=size, services=counts))
 
+    @route(
+        "GET",
+        "/services/{service}",
+        ResponseSpec(
+            200,
+            "The instance list. It includes unhealthy instances unless they are filtered out.",
+            type=ServiceList,
+            headers=_REVISION_HEADER,
+            example=_EXAMPLE_LIST,
+        ),
+        ResponseSpec(304, "The current revision matches `If-None-Match`.", headers=_REVISION_HEADER),
+        operation_id="service",
+        parameters=(
+            *parameters.SERVICE_PARAMETERS,
+            *parameters.FILTER_PARAMETERS,
+            parameters.WAIT,
+            parameters.REVISION,
+        ),
+        extra_error_codes=("limit_reached",),
+    )
     async def list_instances(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the instances of a service.
 
@@ -364,6 +273,7 @@ class InstancesApi:
         response.headers["ETag"] = etag
         return response
 
+    @fast_path_for(list_instances)
     def make_list_handler(self, values: ParameterValues) -> ImmediateHandler:
         key, filter_ = parameters.build_service_key(values), parameters.build_instance_filter(values)
         waits = values[parameters.WAIT]
@@ -391,6 +301,22 @@ class InstancesApi:
         finally:
             stop_watching()
 
+    @route(
+        "POST",
+        "/services/{service}/instances",
+        ResponseSpec(201, "The instance was registered.", type=RegistrationResult, example=_EXAMPLE_RESULT),
+        operation_id="register",
+        parameters=parameters.SERVICE_PARAMETERS,
+        body=RequestBody(
+            type=InstanceBody,
+            description="The instance to register.",
+            example=_EXAMPLE_BODY,
+            additional_schema=_PERSISTENT_INSTANCE_RULES,
+        ),
+        access=RouteAccess.WRITE_RECORDS,
+        extra_error_codes=("pod_terminating", "pod_gone", "limit_reached", "precondition_failed"),
+        allows_dry_run=True,
+    )
     async def register_instance(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Register an instance.
 
@@ -417,6 +343,7 @@ class InstancesApi:
         )
         return make_json_response(RegistrationResult(instance=stored, term=0), status=201)
 
+    @fast_path_for(register_instance)
     def make_register_handler(self, values: ParameterValues) -> ImmediateHandler:
         key = parameters.build_service_key(values)
 
@@ -444,6 +371,28 @@ class InstancesApi:
         assert shown is not None  # noqa: S101  # the operator allows it, so it must be listed
         return HttpReply(201, dump_json(RegistrationResult(instance=shown, term=term)))
 
+    @route(
+        "PUT",
+        "/services/{service}/instances/{key}/beat",
+        ResponseSpec(202, "The heartbeat was recorded, or the instance will be registered."),
+        operation_id="beat",
+        parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS, TERM),
+        body=RequestBody(
+            type=InstanceBody,
+            description="The instance to register if it is unknown. It must match the key in the URL.",
+            required=False,
+            example=_EXAMPLE_BODY,
+        ),
+        access=RouteAccess.AUTHENTICATED,
+        extra_error_codes=(
+            "unknown_instance",
+            "lease_ended",
+            "stale_term",
+            "pod_terminating",
+            "pod_gone",
+            "limit_reached",
+        ),
+    )
     async def receive_heartbeat(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Send a heartbeat for an instance.
 
@@ -461,6 +410,7 @@ class InstancesApi:
             self._heartbeat_counts["http", "refused"] += 1
             raise
 
+    @fast_path_for(receive_heartbeat)
     def make_heartbeat_handler(self, values: ParameterValues) -> ImmediateHandler:
         ref, term = parameters.build_instance_ref(values), values[TERM]
         lease = http_lease_id(ref)
@@ -498,6 +448,16 @@ class InstancesApi:
             self._heartbeat_counts["http", "heard"] += 1
         return _HEARTBEAT_REPLY
 
+    @route(
+        "PATCH",
+        "/services/{service}/instances/{key}",
+        ResponseSpec(200, "The instance was updated.", type=RegistrationResult, example=_EXAMPLE_RESULT),
+        operation_id="change",
+        parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS),
+        body=RequestBody(type=InstanceChange, description="The fields to update.", example={"weight": 2.0}),
+        access=RouteAccess.WRITE_RECORDS,
+        extra_error_codes=("unknown_instance", "pod_terminating", "pod_gone"),
+    )
     async def change_instance(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Update an instance.
 
@@ -554,6 +514,15 @@ class InstancesApi:
         stored = await self._persistent_api.update_persistent_instance(request, ref, change)
         return make_json_response(RegistrationResult(instance=stored, term=0))
 
+    @route(
+        "DELETE",
+        "/services/{service}/instances/{key}",
+        ResponseSpec(204, "The instance was deregistered."),
+        operation_id="deregister",
+        parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS, FORCE),
+        access=RouteAccess.WRITE_RECORDS,
+        extra_error_codes=("unknown_instance", "registry_unreachable", "precondition_failed"),
+    )
     async def deregister_instance(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Deregister an instance.
 
@@ -582,6 +551,7 @@ class InstancesApi:
         note_effect()
         return web.Response(status=204)
 
+    @fast_path_for(deregister_instance)
     def make_deregister_handler(self, values: ParameterValues) -> ImmediateHandler:
         ref, force = parameters.build_instance_ref(values), values[FORCE]
 
@@ -610,27 +580,3 @@ def _register_unknown_instance(catalog: Catalog, lease: LeaseId, entry: Entry, n
 
 def _format_entry_ref(ref: EntryRef) -> str:
     return f"{ref.key} of {ref.service_key}"
-
-
-_HEARTBEAT_REPLY: Final = HttpReply(202)
-_DEREGISTERED_REPLY: Final = HttpReply(204)
-_PERSISTENT_INSTANCE_RULES: Final = {
-    "if": {"properties": {"ephemeral": {"const": False}}, "required": ["ephemeral"]},
-    "then": {"properties": {"owner": {"const": ""}}},
-    "else": {"properties": {"check": {"type": "null"}, "port": {"minimum": 1}}},
-}
-_EXAMPLE_BODY: Final = {"ip": "10.0.0.7", "port": 8080, "metadata": {"version": "2"}}
-_EXAMPLE_RESULT: Final = RegistrationResult(
-    instance=Instance(
-        key=InstanceKey("10.0.0.7:8080:DEFAULT"), ip="10.0.0.7", port=8080, metadata={"version": "2"}
-    ),
-    term=1,
-)
-_EXAMPLE_LIST: Final = ServiceList(
-    namespace=DEFAULT_NAMESPACE,
-    group=DEFAULT_GROUP,
-    service="orders",
-    revision="3cf37261.7",
-    settled=True,
-    instances=[_EXAMPLE_RESULT.instance],
-)

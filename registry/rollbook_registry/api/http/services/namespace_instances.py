@@ -13,7 +13,7 @@ from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, route
 from rollbook_registry.api.http.services.prometheus_targets import GROUP_PATTERN, SERVICE_PATTERN
 from rollbook_registry.api.serving.json_stream import send_json_array
 from rollbook_registry.api.serving.list_cache import ServiceListCache
@@ -26,29 +26,15 @@ class NamespaceInstancesApi:
         # Used only as an encoder. Caching the results of a bulk query would evict frequently requested lists.
         self._lists = ServiceListCache(context)
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "GET",
-                "/instances",
-                operation_id="instances",
-                handler=self.list_instances,
-                parameters=(
-                    parameters.NAMESPACE,
-                    GROUP_PATTERN,
-                    SERVICE_PATTERN,
-                    *parameters.FILTER_PARAMETERS,
-                ),
-                responses=(
-                    ResponseSpec(
-                        200,
-                        "One instance list for each service that has matching instances.",
-                        type=list[ServiceList],
-                    ),
-                ),
-            )
-        ]
-
+    @route(
+        "GET",
+        "/instances",
+        ResponseSpec(
+            200, "One instance list for each service that has matching instances.", type=list[ServiceList]
+        ),
+        operation_id="instances",
+        parameters=(parameters.NAMESPACE, GROUP_PATTERN, SERVICE_PATTERN, *parameters.FILTER_PARAMETERS),
+    )
     async def list_instances(self, request: ApiRequest, values: ParameterValues) -> web.StreamResponse:
         """List instances across the services in a namespace.
 

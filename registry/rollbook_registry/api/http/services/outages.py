@@ -7,7 +7,7 @@ from aiohttp import web
 from rollbook_common.api.outages import OutageReport
 from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, RouteAccess, route
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter
 from rollbook_registry.auth.audit import note_effect
@@ -25,25 +25,12 @@ class OutagesApi:
         self._access = access
         self._file = file
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "GET",
-                "/outages",
-                handler=self.list_outages,
-                parameters=(parameters.NAMESPACE_FILTER,),
-                responses=(ResponseSpec(200, "The services that are down.", type=OutageReport),),
-            ),
-            Route(
-                "DELETE",
-                "/outages/{service}",
-                handler=self.dismiss_outage,
-                parameters=parameters.SERVICE_PARAMETERS,
-                responses=(ResponseSpec(204, "The outage was dismissed, or the service was not down."),),
-                requires_write_access=True,
-            ),
-        ]
-
+    @route(
+        "GET",
+        "/outages",
+        ResponseSpec(200, "The services that are down.", type=OutageReport),
+        parameters=(parameters.NAMESPACE_FILTER,),
+    )
     async def list_outages(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the services that are down.
 
@@ -63,6 +50,13 @@ class OutagesApi:
             )
         )
 
+    @route(
+        "DELETE",
+        "/outages/{service}",
+        ResponseSpec(204, "The outage was dismissed, or the service was not down."),
+        parameters=parameters.SERVICE_PARAMETERS,
+        access=RouteAccess.AUTHENTICATED,
+    )
     async def dismiss_outage(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Dismiss a service's outage on all replicas.
 

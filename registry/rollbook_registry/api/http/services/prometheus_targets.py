@@ -27,8 +27,8 @@ from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.route_types import (
     ParameterValues,
     ResponseSpec,
-    Route,
     RouteParameter,
+    route,
 )
 from rollbook_registry.api.serving.json_stream import send_json_array
 from rollbook_registry.api.serving.prometheus_formats import LABEL_PREFIX, TargetGroup, make_metadata_labels
@@ -77,34 +77,28 @@ def make_target_group(service: ServiceKey, instance: Instance) -> TargetGroup:
     )
 
 
+_EXAMPLE_TARGET_GROUP: Final = make_target_group(
+    ServiceKey(DEFAULT_NAMESPACE, DEFAULT_GROUP, "orders"),
+    Instance(key=InstanceKey("10.0.0.7:8080:DEFAULT"), ip="10.0.0.7", port=8080, metadata={"version": "2"}),
+)
+
+
 class PrometheusDiscoveryApi:
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "GET",
-                "/prometheus/sd",
-                handler=self.prometheus_targets,
-                parameters=(
-                    parameters.NAMESPACE,
-                    GROUP_PATTERN,
-                    SERVICE_PATTERN,
-                    *parameters.FILTER_PARAMETERS,
-                ),
-                responses=(
-                    ResponseSpec(
-                        200,
-                        "One target group per instance, in no particular order.",
-                        type=list[TargetGroup],
-                        example=[_EXAMPLE_TARGET_GROUP],
-                    ),
-                ),
-                extra_error_codes=("not_ready",),
-            )
-        ]
-
+    @route(
+        "GET",
+        "/prometheus/sd",
+        ResponseSpec(
+            200,
+            "One target group per instance, in no particular order.",
+            type=list[TargetGroup],
+            example=[_EXAMPLE_TARGET_GROUP],
+        ),
+        parameters=(parameters.NAMESPACE, GROUP_PATTERN, SERVICE_PATTERN, *parameters.FILTER_PARAMETERS),
+        extra_error_codes=("not_ready",),
+    )
     async def prometheus_targets(self, request: ApiRequest, values: ParameterValues) -> web.StreamResponse:
         """List instances as targets for Prometheus (`http_sd_configs`).
 
@@ -141,9 +135,3 @@ class PrometheusDiscoveryApi:
                 is_listed = instance.port != NO_PORT and filter_.filter_instances((instance,))
                 yield encode(make_target_group(key, instance)) if is_listed else b""
             yield b""
-
-
-_EXAMPLE_TARGET_GROUP: Final = make_target_group(
-    ServiceKey(DEFAULT_NAMESPACE, DEFAULT_GROUP, "orders"),
-    Instance(key=InstanceKey("10.0.0.7:8080:DEFAULT"), ip="10.0.0.7", port=8080, metadata={"version": "2"}),
-)

@@ -21,7 +21,13 @@ from rollbook.model.identifiers import (
 from rollbook_common.program.pacing import paced, run_paced
 from rollbook_registry.api.declarations import schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest
-from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import (
+    ParameterValues,
+    RequestBody,
+    ResponseSpec,
+    RouteAccess,
+    route,
+)
 from rollbook_registry.api.http.services.instances import ClusterField, IpField, MetadataField, PortField
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.discovery.record_writer import RecordWriter
@@ -99,20 +105,14 @@ class QuotaCheckApi:
     def __init__(self, record_writer: RecordWriter) -> None:
         self._record_writer = record_writer
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(
-                "POST",
-                "/quotas/check",
-                operation_id="check_quotas",
-                handler=self.check_quotas,
-                body=RequestBody(type=PlannedRecords, description="The records to check.", example=_EXAMPLE),
-                responses=(ResponseSpec(204, "The records fit within the quotas."),),
-                extra_error_codes=("limit_reached",),
-                requires_write_access=True,
-            )
-        ]
-
+    @route(
+        "POST",
+        "/quotas/check",
+        ResponseSpec(204, "The records fit within the quotas."),
+        body=RequestBody(type=PlannedRecords, description="The records to check.", example=_EXAMPLE),
+        access=RouteAccess.AUTHENTICATED,
+        extra_error_codes=("limit_reached",),
+    )
     async def check_quotas(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """Check whether a batch of instances and services would fit within the quotas.
 

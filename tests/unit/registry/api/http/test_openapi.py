@@ -10,7 +10,14 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 from rollbook.errors import HTTP_STATUS_BY_CODE
 from rollbook_registry.api.declarations.openapi import build_openapi_document
 from rollbook_registry.api.declarations.parameters import NAMESPACE
-from rollbook_registry.api.declarations.route_types import RequestBody, ResponseSpec, Route
+from rollbook_registry.api.declarations.route_types import (
+    RequestBody,
+    ResponseSpec,
+    RouteAccess,
+    collect_routes,
+    fast_path_for,
+    route,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -45,11 +52,11 @@ async def test_document_is_valid_openapi(description):
 
 async def test_document_describes_exactly_the_served_routes(registry, description):
     served = {
-        (resource.canonical, route.method.lower())
+        (resource.canonical, each.method.lower())
         for resource in registry.server.application.router.resources()
-        for route in resource
+        for each in resource
         # The document does not cover the Nacos API, its relay, or the console.
-        if route.method not in {"HEAD", "*"} and not resource.canonical.startswith(("/nacos", "/relay"))
+        if each.method not in {"HEAD", "*"} and not resource.canonical.startswith(("/nacos", "/relay"))
     }
     assert served == {(path, method) for path, method, _ in operations(description)}
 
@@ -135,28 +142,45 @@ class Thing(msgspec.Struct):
     name: str
 
 
-async def make_thing(request, values):
-    """Make a thing.
+class ThingsApi:
+    @route(
+        "POST",
+        "/things",
+        ResponseSpec(201, "It is made.", type=list[Thing], example=[Thing("x")]),
+        parameters=(NAMESPACE,),
+        body=RequestBody(type=Thing, description="The thing.", example={"name": "x"}),
+        access=RouteAccess.AUTHENTICATED,
+        extra_error_codes=("limit_reached",),
+    )
+    async def make_thing(self, request, values):
+        """Make a thing.
 
-    More about it.
-    """
-    raise NotImplementedError
+        More about it.
+        """
+        raise NotImplementedError
+
+    @route("GET", "/things", ResponseSpec(200, "The things.", type=list[Thing]))
+    async def list_things(self, request, values):
+        """List the things."""
+        raise NotImplementedError
+
+    @fast_path_for(list_things)
+    def make_list_handler(self, values):
+        raise NotImplementedError
+
+
+def test_routes_are_bound_to_their_object_in_the_order_of_its_methods():
+    first, second = ThingsApi(), ThingsApi()
+    assert [(each.handler, each.make_fast_path_handler) for each in collect_routes(first, second)] == [
+        (first.make_thing, None),
+        (first.list_things, first.make_list_handler),
+        (second.make_thing, None),
+        (second.list_things, second.make_list_handler),
+    ]
 
 
 def test_new_route_is_described_automatically():
-    route = Route(
-        method="POST",
-        path="/things",
-        handler=make_thing,
-        parameters=(NAMESPACE,),
-        body=RequestBody(type=Thing, description="The thing.", example={"name": "x"}),
-        responses=(
-            ResponseSpec(status=201, description="It is made.", type=list[Thing], example=[Thing("x")]),
-        ),
-        extra_error_codes=("limit_reached",),
-        requires_write_access=True,
-    )
-    described = build_openapi_document([route])
+    described = build_openapi_document(collect_routes(ThingsApi()))
     OpenAPIV31SpecValidator(described).validate()
     operation = described["paths"]["/things"]["post"]
     assert (operation["operationId"], operation["summary"]) == ("make_thing", "Make a thing")
