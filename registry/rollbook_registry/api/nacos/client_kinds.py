@@ -1,11 +1,16 @@
-"""Describes what each kind of Nacos client needs so that it never keeps a wrong instance list."""
+"""Describes the behaviors of each kind of Nacos client, which is identified by its user agent."""
 
 import re
 from enum import StrEnum
 from typing import Final, NamedTuple
 
 from rollbook.caches import bounded_cache
-from rollbook_common.nacos.messages import GO_USER_AGENT, JAVA_USER_AGENT, PYTHON_USER_AGENT
+from rollbook_common.nacos.messages import (
+    BRIDGE_USER_AGENT,
+    GO_USER_AGENT,
+    JAVA_USER_AGENT,
+    PYTHON_USER_AGENT,
+)
 
 
 class Placeholder(StrEnum):
@@ -26,6 +31,17 @@ class ClientKind(NamedTuple):
         keeps_newer_cache: It loads its lists from disk, and ignores a list with an older ``lastRefTime``.
         overwrites_pushes: The response to a subscription can replace a newer list that has been pushed.
         reconnects_twice: After an outage, it can close its new connection and open another one.
+        reconnects_during_overload: It can abandon its connection when the registry is slow to respond.
+        honors_reset_request: It reconnects when the server sends a ``ConnectResetRequest``.
+        restores_state_promptly: It registers and subscribes again within seconds of reconnecting.
+        restores_listeners_slowly: After it reconnects, it can take minutes to restore its configuration
+            listeners, unless it was prompted to listen again.
+        ignores_typed_forbidden: It reports a 403 error only if that arrives as an ``ErrorResponse``.
+        opens_own_connection: It opens a new connection for every client object and every reconnect.
+        uses_grpc_core: It is built on the gRPC core library, whose direct connections can be recognized.
+        supports_spring: It is the client that Spring applications use.
+        may_be_maintainer: It has the JDK's default user agent, like the Java maintainer client.
+        is_bridge: It is Rollbook's bridge rather than an application.
     """
 
     grpc_placeholder: Placeholder = Placeholder.NONE
@@ -36,11 +52,40 @@ class ClientKind(NamedTuple):
     keeps_newer_cache: bool = False
     overwrites_pushes: bool = False
     reconnects_twice: bool = False
+    reconnects_during_overload: bool = False
+    honors_reset_request: bool = False
+    restores_state_promptly: bool = False
+    restores_listeners_slowly: bool = False
+    ignores_typed_forbidden: bool = False
+    opens_own_connection: bool = False
+    uses_grpc_core: bool = False
+    supports_spring: bool = False
+    may_be_maintainer: bool = False
+    is_bridge: bool = False
 
 
-_JAVA: Final = ClientKind(udp_since=(0, 1, 0), overwrites_pushes=True)
+_JAVA: Final = ClientKind(
+    udp_since=(0, 1, 0),
+    overwrites_pushes=True,
+    reconnects_during_overload=True,
+    honors_reset_request=True,
+    restores_state_promptly=True,
+    opens_own_connection=True,
+    supports_spring=True,
+)
 _GO: Final = ClientKind(
-    Placeholder.ENABLED, Placeholder.ENABLED, (0, 1, 0), may_ignore_weights=True, keeps_newer_cache=True
+    grpc_placeholder=Placeholder.ENABLED,
+    http_placeholder=Placeholder.ENABLED,
+    udp_since=(0, 1, 0),
+    may_ignore_weights=True,
+    keeps_newer_cache=True,
+    restores_state_promptly=True,
+    restores_listeners_slowly=True,
+    ignores_typed_forbidden=True,
+    opens_own_connection=True,
+)
+_PYTHON: Final = ClientKind(
+    Placeholder.DISABLED, keeps_newer_cache=True, reconnects_twice=True, uses_grpc_core=True
 )
 _KINDS: Final = {
     # The Node.js client claims to be Java 1.0.0.
@@ -49,11 +94,15 @@ _KINDS: Final = {
     # This pattern matches version 2.3.3 and later.
     rf"{GO_USER_AGENT}:v(2\.3\.([3-9]|\d\d)|2\.([4-9]|\d\d)|[3-9])": _GO._replace(filters_clusters=True),
     GO_USER_AGENT: _GO,
-    PYTHON_USER_AGENT: ClientKind(Placeholder.DISABLED, keeps_newer_cache=True, reconnects_twice=True),
+    # This pattern matches version 3 and later.
+    rf"{PYTHON_USER_AGENT}:v(?![012]\.)": _PYTHON._replace(opens_own_connection=True),
+    PYTHON_USER_AGENT: _PYTHON,
     "Nacos-Rust-Client": ClientKind(Placeholder.ENABLED),
     "Nacos-C-Client": ClientKind(udp_since=(1, 0, 12)),
     "Nacos-CSharp-Client": ClientKind(udp_since=(0, 9, 0)),
     "Nacos-DNS": ClientKind(udp_since=(0, 4, 3)),
+    "Java/": ClientKind(may_be_maintainer=True),
+    BRIDGE_USER_AGENT: ClientKind(is_bridge=True),
 }
 """The first pattern that matches the start of a user agent applies."""
 

@@ -9,7 +9,7 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE, is_loopback_host
 from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem, InterruptedStart
 from rollbook_common.kubernetes.interrupted_starts import MAX_PERIODS_LENGTH, find_interrupted_start
 from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
-from rollbook_common.nacos.messages import JAVA_USER_AGENT
+from rollbook_registry.api.nacos.client_kinds import find_client_kind
 from rollbook_registry.api.nacos.denial_remedies import explain_remedy, join_remedies
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
@@ -70,7 +70,7 @@ class RelayedPod(NamedTuple):
         return self.namespace if is_default and self.namespace != DEFAULT_NAMESPACE else requested
 
     def is_spring_client(self, user_agent: str) -> bool:
-        return self.runs_spring and user_agent.startswith(JAVA_USER_AGENT)
+        return self.runs_spring and find_client_kind(user_agent).supports_spring
 
     def check_address(self, ip: str) -> None:
         if not self.is_restricted or ip in self.addresses:

@@ -27,7 +27,6 @@ from rollbook_common.api.split_callers import (
     NO_SUPPORT,
     REASONS_BY_SUPPORT,
 )
-from rollbook_common.nacos.messages import BRIDGE_USER_AGENT, JAVA_USER_AGENT
 from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.pausable_computations import Steps
@@ -99,21 +98,18 @@ class GrpcPeer(NamedTuple):
     pod: RelayedPod | None = None
 
     @property
-    def is_bridge(self) -> bool:
-        return self.user_agent.startswith(BRIDGE_USER_AGENT)
-
-    @property
-    def is_java(self) -> bool:
-        return self.user_agent.startswith(JAVA_USER_AGENT)
-
-    @property
     def kind(self) -> ClientKind:
         return find_client_kind(self.user_agent)
 
     def make_query(self, clusters: str, *, healthy_only: bool = False) -> ServiceInfoQuery:
         is_spring = self.pod is not None and self.pod.is_spring_client(self.user_agent)
         return ServiceInfoQuery(
-            NacosTransport.GRPC, clusters, healthy_only, self.is_bridge, is_spring, self.kind.grpc_placeholder
+            NacosTransport.GRPC,
+            clusters,
+            healthy_only,
+            self.kind.is_bridge,
+            is_spring,
+            self.kind.grpc_placeholder,
         )
 
 
@@ -159,7 +155,7 @@ class GrpcSubscriber(Subscriber):
 
     def describe_split_support(self, key: ServiceKey) -> str:
         peer, published = self._connection.peer, self._connection.published_entries
-        if peer.is_bridge:
+        if peer.kind.is_bridge:
             return NO_SUPPORT  # A bridge restores the registered weights.
         # A client that subscribes to its own service, as some Spring versions do, is not a caller of it, so
         # there is nothing to warn about.
@@ -269,7 +265,7 @@ class NacosConnection:
             peer.config_client,
             send=stream.send_payload,
             clock=clock,
-            is_application=not peer.is_bridge,
+            is_application=not peer.kind.is_bridge,
             default_namespace=self.default_namespace,
         )
 
@@ -312,7 +308,7 @@ class NacosConnection:
 
     def _identify_machine(self, registered_ip: str = "") -> Machine:
         peer = self.peer
-        if peer.pod is not None or peer.is_bridge or self._has_shared_instance:
+        if peer.pod is not None or peer.kind.is_bridge or self._has_shared_instance:
             return Machine(peer.ip, ())
         return identify_caller(peer.ip, peer.reported_ip, registered_ip)
 

@@ -106,12 +106,12 @@ class ConfigRequestHandlers:
                 connection.peer.ip,
                 parameters.get("src_user") or "",
                 can_read=self._center.access.can_read(identity, key),
-            )._replace(is_import=connection.peer.is_bridge),
+            )._replace(is_import=connection.peer.kind.is_bridge),
             # A bridge sends an empty description or the type "text" in order to reset that attribute.
             details=config_parameters.parse_config_details(
                 parameters,
-                ignore_empty=not connection.peer.is_bridge,
-                ignore_text=not connection.peer.is_bridge,
+                ignore_empty=not connection.peer.kind.is_bridge,
+                ignore_text=not connection.peer.kind.is_bridge,
             ),
             condition=config_parameters.require_cas_md5(request.cas_md5 or ""),
             gray=gray,

@@ -6,7 +6,6 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook_common.nacos.messages import (
-    GO_USER_AGENT,
     RESULT_FAILED,
     ConfigChangeBatchListenResponse,
     ConfigFuzzyWatchResponse,
@@ -19,6 +18,7 @@ from rollbook_common.nacos.messages import (
     NamingFuzzyWatchResponse,
 )
 from rollbook_registry.api.nacos import service_names
+from rollbook_registry.api.nacos.client_kinds import find_client_kind
 
 _ERROR_CODES: Final = {
     "bad_value": ErrorCode.BAD_REQUEST,
@@ -99,7 +99,7 @@ def make_error_response(
     is_invalid = problem.code == "bad_value" and bool(problem.field)
     # The Go client must receive a 403 as an ErrorResponse, or it does not report the error. Other clients
     # receive it in the request's own response type, which prompts the Java client to log in again.
-    is_forbidden = code == ErrorCode.FORBIDDEN and not user_agent.startswith(GO_USER_AGENT)
+    is_forbidden = code == ErrorCode.FORBIDDEN and not find_client_kind(user_agent).ignores_typed_forbidden
     if request_type in BARE_RESPONSES and (is_invalid or is_forbidden):
         if is_invalid:
             name = service_names.FILTERED_PARAMETERS.get(problem.field)

@@ -21,10 +21,7 @@ from rollbook_registry.api.nacos.audit_events import audit_grpc_request, track_g
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
 from rollbook_registry.api.nacos.grpc.config_handlers import ConfigRequestHandlers
-from rollbook_registry.api.nacos.grpc.decoding import (
-    decode_large_body,
-    decode_request_body,
-)
+from rollbook_registry.api.nacos.grpc.decoding import decode_large_body, decode_request_body
 from rollbook_registry.api.nacos.grpc.errors import make_error_response
 from rollbook_registry.api.nacos.grpc.instance_handlers import NamingRequestHandlers
 from rollbook_registry.api.nacos.grpc.rejections import Rejections
@@ -121,10 +118,9 @@ class RequestDispatcher:
             )
             self._request_counter.counts[request.type, "refused"] += 1
             self._rejections.count_refusal(problem.code)
-            agent = connection.peer.user_agent
             self._rejections.record_peer_rejection(problem, connection.peer)
-            rejection = make_error_response(problem, request_id, request.type, agent)
-            if agent.startswith(messages.BRIDGE_USER_AGENT):
+            rejection = make_error_response(problem, request_id, request.type, connection.peer.user_agent)
+            if connection.peer.kind.is_bridge:
                 rejection.problem = problem.details()
             return rejection
         except Exception:

@@ -6,16 +6,12 @@ SDKs of some languages share a connection within a process, so a client is rejec
 that it is a different process.
 """
 
-import re
 from typing import Final
 
 from rollbook.errors import Problem
-from rollbook_common.nacos.messages import GO_USER_AGENT, JAVA_USER_AGENT
 from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer
 lazy from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
-_SDKS_THAT_NEVER_SHARE: Final = (JAVA_USER_AGENT, GO_USER_AGENT)
-_PYTHON_3_OR_LATER: Final = re.compile(r"Nacos-Python-Client:v(?![012]\.)")
 _FORWARDING_ADVICE: Final = "port 9848 (--grpc-port) needs TCP forwarding, not an HTTP/2 proxy"
 
 
@@ -45,9 +41,9 @@ def needs_own_connection(peer: GrpcPeer, transport: GrpcServerConnection) -> boo
     The Python SDK does so from version 3. It is exempt when it connects without a proxy, because the
     connection is then known to belong to a single process.
     """
-    if _PYTHON_3_OR_LATER.match(peer.user_agent):
-        return not transport.is_from_grpc_core
-    return peer.user_agent.startswith(_SDKS_THAT_NEVER_SHARE)
+    if peer.kind.uses_grpc_core and transport.is_from_grpc_core:
+        return False
+    return peer.kind.opens_own_connection
 
 
 def is_other_host(peer: GrpcPeer, ip: str, reported_ip: str) -> bool:

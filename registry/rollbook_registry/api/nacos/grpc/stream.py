@@ -12,10 +12,7 @@ from rollbook_common.grpc.status import GrpcStatus
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.payload import InvalidPayload
 from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
-from rollbook_registry.api.nacos.grpc.decoding import (
-    decode_request_body,
-    decode_stream_message,
-)
+from rollbook_registry.api.nacos.grpc.decoding import decode_request_body, decode_stream_message
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, ClientIdentity, Role
 from rollbook_registry.auth.revocation import CredentialWatch
 from rollbook_registry.configs.core.listener import ConfigListener
@@ -162,10 +159,10 @@ class NacosStream:
         """
         if self.connection is None or self.reset_requested or self.secondary_streams:
             return False
-        agent = self.connection.peer.user_agent
-        if agent.startswith(messages.GO_USER_AGENT):
-            return not self.connection.config_listener.configs
-        return self.connection.peer.is_java
+        kind = self.connection.peer.kind
+        if kind.restores_listeners_slowly and self.connection.config_listener.configs:
+            return False
+        return kind.restores_state_promptly
 
     def list_subscribers(self) -> list[Subscriber]:
         return self.connection.list_subscribers() if self.connection is not None else []
@@ -181,7 +178,7 @@ class NacosStream:
         """
         if self.connection is None or self.reset_requested:
             return
-        if self.connection.peer.is_java:
+        if self.connection.peer.kind.honors_reset_request:
             self.reset_requested = True
             request_id = self._table.next_request_id()
             self.send_server_request(
@@ -195,7 +192,7 @@ class NacosStream:
         if self.connection is None:
             return
         self.reset_requested = True
-        needs_prompt = self.connection.peer.user_agent.startswith(messages.GO_USER_AGENT)
+        needs_prompt = self.connection.peer.kind.restores_listeners_slowly
         if needs_prompt:
             self.connection.config_listener.prompt_to_listen_again()
         self.terminate_stream(reason, drop_unsent=not needs_prompt)

@@ -13,15 +13,9 @@ from rollbook_common.nacos.payload import InvalidPayload
 from rollbook_registry.api.nacos.config_parameters import make_config_client
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
-from rollbook_registry.api.nacos.grpc.decoding import (
-    decode_request_body,
-    decode_stream_message,
-)
+from rollbook_registry.api.nacos.grpc.decoding import decode_request_body, decode_stream_message
 from rollbook_registry.api.nacos.grpc.rejections import Rejections
-from rollbook_registry.api.nacos.grpc.shared_connections import (
-    is_other_host,
-    needs_own_connection,
-)
+from rollbook_registry.api.nacos.grpc.shared_connections import is_other_host, needs_own_connection
 from rollbook_registry.api.nacos.grpc.silent_clients import SilenceDetector
 from rollbook_registry.api.nacos.grpc.stream import NacosStream
 from rollbook_registry.api.nacos.relayed_pods import get_relayed_pod
@@ -257,11 +251,12 @@ class StreamTable:
         age = self._clock() - connection.connected_at
         if connection.has_reconnected and age < SECOND_RECONNECTION_WINDOW:
             return PYTHON_REGISTRATION_WAIT
+        if not connection.peer.kind.reconnects_during_overload:
+            return 0.0
         registry = self._context.registry
         now, overloads = registry.now(), registry.catalog.overloads
-        if connection.peer.is_java and overloads.count_excused_seconds(now - OVERLOAD_AFTERMATH, now) > 0:
-            return REGISTRATION_WAIT
-        return 0.0
+        was_overloaded = overloads.count_excused_seconds(now - OVERLOAD_AFTERMATH, now) > 0
+        return REGISTRATION_WAIT if was_overloaded else 0.0
 
     def _release_lease(self, lease_id: LeaseId) -> None:
         if not self.is_stopping:

@@ -15,15 +15,8 @@ import structlog
 
 from rollbook.errors import Problem, bad_size
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, Entry, EntryRef, Instance
-from rollbook.model.identifiers import (
-    NO_PORT,
-    LeaseId,
-    ServiceKey,
-    format_instance_key,
-    unmap_ipv4,
-)
+from rollbook.model.identifiers import NO_PORT, LeaseId, ServiceKey, format_instance_key, unmap_ipv4
 from rollbook.model.records import PersistentInstance
-from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
 from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
@@ -445,7 +438,7 @@ class InstanceHandlers:
         """Return a caller's machine, or ``None`` if the caller cannot receive private instances."""
         machine = identify_caller(source, reported_ip)
         is_outside = any(self._networks.is_outside(key.namespace, ip) for ip in machine.addresses)
-        return machine if is_outside and not user_agent.startswith(BRIDGE_USER_AGENT) else None
+        return machine if is_outside and not find_client_kind(user_agent).is_bridge else None
 
     async def stream_instance_list(self, request: RequestContext) -> Any:
         """Send a list, even if it is too large for the fast path."""

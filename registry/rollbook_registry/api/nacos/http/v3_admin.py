@@ -15,6 +15,7 @@ from rollbook.model import Instance
 from rollbook.model.identifiers import DEFAULT_CLUSTER, ServiceKey
 from rollbook_common.program.pacing import run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook_registry.api.nacos.client_kinds import find_client_kind
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
 from rollbook_registry.api.nacos.http.configs.pagination import make_page, read_page
@@ -80,7 +81,7 @@ def _unwrap_for_java(handler: Handler) -> Handler:
         if inspect.isawaitable(result):
             result = await result
         is_maintainer = (
-            request.user_agent.startswith("Java/")
+            find_client_kind(request.user_agent).may_be_maintainer
             and headers.get("Accept-Charset") == "UTF-8"
             and headers.get("Content-Type") == JSON_UTF8
         )
