@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
-from rollbook_common.kubernetes.pods import is_active
+from rollbook_common.kubernetes.pods import is_active, read_environment
 
 SIDECAR_CONTAINER: Final = "rollbook-sidecar"
 
@@ -25,7 +25,7 @@ def find_missing_configs(pod: Mapping[str, Any]) -> str:
         return ""
     containers = {c.get("name"): c for kind in ("containers", "initContainers") for c in spec.get(kind) or []}
     sidecar = containers.pop(SIDECAR_CONTAINER, {})
-    env = {item["name"]: item.get("value", "") for item in sidecar.get("env") or []}
+    env = read_environment(sidecar)
     if "ROLLBOOK_DRAIN_SECRET" not in env:
         # A sidecar that the user added can be configured in many ways, so any sign of files is accepted.
         arguments = " ".join([*sidecar.get("command", ()), *sidecar.get("args", ())])

@@ -1,4 +1,4 @@
-"""Decides the state of a pod: its addresses, whether it is ready, and whether it has stopped.
+"""Interprets a pod: its addresses, its environment variables, and whether it is ready or has stopped.
 
 All programs share these pure functions, so that they interpret pods in the same way.
 """
@@ -114,6 +114,11 @@ def awaits_readiness_gate(pod: Mapping[str, Any]) -> bool:
         any(g.get("conditionType") == REGISTERED_CONDITION for g in gates)
         and _condition_statuses(pod).get(REGISTERED_CONDITION) != "True"
     )
+
+
+def read_environment(container: Mapping[str, Any]) -> dict[str, str]:
+    """Return a container's environment variables by name. A variable that uses ``valueFrom`` is empty."""
+    return {str(each.get("name")): each.get("value") or "" for each in container.get("env") or ()}
 
 
 def _condition_statuses(pod: Mapping[str, Any]) -> dict[str, str]:

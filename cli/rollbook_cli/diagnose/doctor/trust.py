@@ -17,7 +17,7 @@ from rollbook_cli.diagnose.doctor.findings import ClusterFinding, Level
 from rollbook_cli.diagnose.doctor.tls_secret import SUBJECT, check_tls_secret, describe_cas
 from rollbook_common.kubernetes import trusted_cas
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook_common.kubernetes.pods import is_active
+from rollbook_common.kubernetes.pods import is_active, read_environment
 from rollbook_common.net.tls import find_certificates, read_validity_period
 from rollbook_common.program.wording import format_count
 lazy from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
@@ -64,7 +64,7 @@ class PodTrust(NamedTuple):
 async def check_trust(kube: KubeApi, operator: Mapping[str, Any]) -> list[ClusterFinding]:
     """Check the installation that an operator belongs to. Return no findings if it uses no CA file."""
     containers = operator["spec"]["template"]["spec"].get("containers") or [{}]
-    env = _read_environment(containers[0])
+    env = read_environment(containers[0])
     arguments = dict(argument.partition("=")[::2] for argument in containers[0].get("args", ()))
     if "ROLLBOOK_CA_SECRET" not in env:
         return []
@@ -149,7 +149,7 @@ def read_pod_trust(pod: Mapping[str, Any], installation: Installation) -> PodTru
     bundle = annotations.get(trusted_cas.BUNDLE_ANNOTATION, "")
 
     sidecar: Mapping[str, Any] = next((each for each in containers if each["name"] == SIDECAR_CONTAINER), {})
-    env = _read_environment(sidecar)
+    env = read_environment(sidecar)
     if env.get("ROLLBOOK_REGISTRY") == installation.registry:
         if not bundle and not receives_updates:
             return PodTrust(name, None)
@@ -237,7 +237,3 @@ def _advise(pods: Sequence[PodTrust]) -> str:
 def _name_pods(pods: Sequence[PodTrust]) -> str:
     names = ", ".join(pod.name for pod in pods[:MAX_NAMED_PODS])
     return f"{format_count(len(pods), 'pod')}: {names}{', ...' if len(pods) > MAX_NAMED_PODS else ''}"
-
-
-def _read_environment(container: Mapping[str, Any]) -> dict[str, str]:
-    return {item["name"]: item.get("value", "") for item in container.get("env") or ()}

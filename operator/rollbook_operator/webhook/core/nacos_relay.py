@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook_common.kubernetes.pods import read_environment
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_PORT
 from rollbook_operator.core.env_patch import append_variables
 from rollbook_operator.core.pod_annotations import NACOS_CLIENT, NAMESPACE, PodConfig
@@ -15,7 +16,7 @@ from rollbook_operator.webhook.core.replaced_servers import (
     describe_settings,
     list_application_ports,
 )
-from rollbook_operator.webhook.core.spring_and_dubbo_variables import choose_relay_variables, read_environment
+from rollbook_operator.webhook.core.spring_and_dubbo_variables import choose_relay_variables
 
 _TLS_OPTION: Final = re.compile(r"(nacos\.remote\.client\.rpc\.)?tls\.enable=true")
 """A client with this option would start a TLS handshake with the relay."""

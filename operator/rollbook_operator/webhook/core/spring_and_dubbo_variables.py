@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook_common.kubernetes.pods import read_environment
 from rollbook_common.net.nacos_relay import RELAY_HOST, RELAY_PORT
 from rollbook_common.net.nacos_servers import find_server
 from rollbook_operator.core.env_patch import append_variables, has_variable, normalize_name
@@ -93,10 +94,6 @@ def choose_relay_variables(
         wanted[_SPRING_ADDRESS] = _ADDRESS
     missing = [{"name": n, "value": value} for n, value in wanted.items() if not has_variable(container, n)]
     return missing, list(foreign)
-
-
-def read_environment(container: Mapping[str, Any]) -> dict[str, str]:
-    return {str(each.get("name")): each.get("value") or "" for each in container.get("env") or []}
 
 
 def _read_options(container: Mapping[str, Any]) -> dict[str, tuple[str, str]]:
