@@ -62,7 +62,7 @@ log = structlog.get_logger("rollbook.session")
 
 MAX_UNSENT_RESPONSES: Final = 1000
 """Once this many responses are queued for a client, the registry stops reading its messages."""
-MAX_UNSENT_BYTES: Final = 4 * 1024 * 1024
+MAX_UNSENT_BYTES_PER_SESSION: Final = 4 * 1024 * 1024
 """A session is closed if its queued responses exceed this size."""
 GOODBYE_TIMEOUT: Final = 1.0
 REDIRECT_DURATION: Final = 3.0
@@ -508,14 +508,14 @@ class SessionConnection(SessionTransport):
             return
         self._unsent.append(data)
         self._unsent_bytes += len(data)
-        if self._unsent_bytes > MAX_UNSENT_BYTES:
+        if self._unsent_bytes > MAX_UNSENT_BYTES_PER_SESSION:
             self._unsent.clear()
             self._socket.discards_messages = True
             # Defer the close, because the caller is still using the session.
             asyncio.get_running_loop().call_soon(
                 self.end_connection,
                 SessionCloseCode.NOT_READING,
-                f"the client has more than {MAX_UNSENT_BYTES >> 20} MiB of unread responses",
+                f"the client has more than {MAX_UNSENT_BYTES_PER_SESSION >> 20} MiB of unread responses",
             )
         elif len(self._unsent) > MAX_UNSENT_RESPONSES:
             self._socket.pause_messages()

@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 from rollbook_registry.configs.core.catalog import StoredConfig
 
 LARGE_CONTENT_BYTES: Final = 64 * 1024
-"""Reads of content above this size are throttled, and they wait while `MAX_UNSENT_BYTES` is exceeded."""
+"""Reads of larger content are throttled, and they wait while `MAX_UNSENT_CONFIG_BYTES` is exceeded."""
 
 MAX_CACHED_BYTES: Final = 16 * 1024 * 1024
-MAX_UNSENT_BYTES: Final = 32 * 1024 * 1024
+MAX_UNSENT_CONFIG_BYTES: Final = 32 * 1024 * 1024
 """The limit on the total size of unsent encodings across all connections, including their source content."""
 
 _ENTRY_OVERHEAD_BYTES: Final = 1024
@@ -46,7 +46,7 @@ class SharedEncodings:
         self._entries: OrderedDict[tuple[int, Hashable], _Entry] = OrderedDict()
         self.cached_bytes = 0
         self.allows_one_more = False
-        """Whether the next large encoding is allowed even though `MAX_UNSENT_BYTES` is exceeded."""
+        """Whether the next large encoding is allowed even though `MAX_UNSENT_CONFIG_BYTES` is exceeded."""
 
     def encode_once(self, config: StoredConfig, form: Hashable, encode: Callable[[], bytes]) -> bytes | None:
         """Return the result of ``encode``, which must depend only on ``config`` and ``form``.
@@ -57,7 +57,7 @@ class SharedEncodings:
         if key in self._entries:
             self._entries.move_to_end(key)
             return self._entries[key].data
-        if self.cached_bytes > MAX_UNSENT_BYTES and len(config.content) > LARGE_CONTENT_BYTES:
+        if self.cached_bytes > MAX_UNSENT_CONFIG_BYTES and len(config.content) > LARGE_CONTENT_BYTES:
             if not self.allows_one_more:
                 return None
             self.allows_one_more = False
@@ -71,7 +71,7 @@ class SharedEncodings:
     def release_sent(self) -> bool:
         """Evict encodings that have been sent, until the cache is within `MAX_CACHED_BYTES`.
 
-        Return whether the remaining encodings still exceed `MAX_UNSENT_BYTES`.
+        Return whether the remaining encodings still exceed `MAX_UNSENT_CONFIG_BYTES`.
         """
         for _ in range(len(self._entries)):
             if self.cached_bytes <= MAX_CACHED_BYTES:
@@ -81,4 +81,4 @@ class SharedEncodings:
                 self._entries[key] = entry
             else:
                 self.cached_bytes -= entry.size
-        return self.cached_bytes > MAX_UNSENT_BYTES
+        return self.cached_bytes > MAX_UNSENT_CONFIG_BYTES

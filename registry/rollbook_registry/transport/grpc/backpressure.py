@@ -13,7 +13,7 @@ from rollbook_common.grpc.framing import GrpcCall
 MAX_UPLOAD_BYTES: Final = 8 * 1024 * 1024
 """Total size of the large requests that are received or handled at a time. One request is always admitted."""
 
-MAX_UNSENT_BYTES: Final = 4 * 1024 * 1024
+MAX_UNSENT_BYTES_PER_CONNECTION: Final = 4 * 1024 * 1024
 """No further response is built while more than this many bytes of responses are waiting to be sent."""
 
 
@@ -68,7 +68,7 @@ class ResponseQueue:
     @property
     def is_free(self) -> bool:
         """Whether a response can be built without waiting."""
-        return not self._turns and self._unsent_bytes() <= MAX_UNSENT_BYTES
+        return not self._turns and self._unsent_bytes() <= MAX_UNSENT_BYTES_PER_CONNECTION
 
     async def wait_for_turn(self, schedule_flush: Callable[[], object]) -> None:
         """``schedule_flush`` must arrange for `admit_next` to be called after this task has yielded."""
@@ -84,5 +84,9 @@ class ResponseQueue:
             schedule_flush()
 
     def admit_next(self) -> None:
-        if self._turns and not self._turns[0].done() and self._unsent_bytes() <= MAX_UNSENT_BYTES:
+        if (
+            self._turns
+            and not self._turns[0].done()
+            and self._unsent_bytes() <= MAX_UNSENT_BYTES_PER_CONNECTION
+        ):
             self._turns[0].set_result(None)

@@ -15,7 +15,7 @@ from tests.support.timeouts import NEVER, until
 from rollbook import protocol
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs import content_encoder
-from rollbook_registry.configs.core.shared_encodings import MAX_CACHED_BYTES, MAX_UNSENT_BYTES
+from rollbook_registry.configs.core.shared_encodings import MAX_CACHED_BYTES, MAX_UNSENT_CONFIG_BYTES
 from rollbook_registry.configs.core.write_request import Author
 
 pytestmark = pytest.mark.slow
@@ -124,7 +124,7 @@ async def test_stalled_readers_are_disconnected_when_too_much_content_is_unsent(
             for number in range(READERS):
                 await stall(registry, connect, number)
             await until(lambda: len(encodings._waiting) + len(monitor.limiter._not_reading) == READERS)
-            assert MAX_UNSENT_BYTES < encodings.cached_bytes < MAX_UNSENT_BYTES + 2.1 * SIZE
+            assert MAX_UNSENT_CONFIG_BYTES < encodings.cached_bytes < MAX_UNSENT_CONFIG_BYTES + 2.1 * SIZE
 
             # Other readers are served even while the stalled readers stay connected.
             patch.setattr(content_encoder, "RETRY_DELAY", 0.01)

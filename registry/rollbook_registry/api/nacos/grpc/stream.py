@@ -25,7 +25,7 @@ log = structlog.get_logger("rollbook.nacos")
 MAX_QUEUED_MESSAGES: Final = 100
 """Maximum number of unsent messages on a secondary stream."""
 
-MAX_UNREAD_PUSH_BYTES: Final = 16 * 1024 * 1024
+MAX_UNSENT_BYTES_PER_STREAM: Final = 16 * 1024 * 1024
 """Limit on queued fuzzy watch pushes. It allows for the longest names of 20,000 configurations."""
 
 _QUEUED_MESSAGE_OVERHEAD: Final = 256
@@ -114,10 +114,11 @@ class NacosStream:
         if self._unchecked_bytes >= _QUEUE_CHECK_BYTES:
             self._unchecked_bytes = 0
             unsent = self._call.unsent
-            if sum(map(len, unsent)) + len(unsent) * _QUEUED_MESSAGE_OVERHEAD > MAX_UNREAD_PUSH_BYTES:
+            unsent_bytes = sum(map(len, unsent)) + len(unsent) * _QUEUED_MESSAGE_OVERHEAD
+            if unsent_bytes > MAX_UNSENT_BYTES_PER_STREAM:
                 self.terminate_stream(
                     "the client is not reading its messages, and its unread fuzzy watch pushes exceed the "
-                    f"limit of {MAX_UNREAD_PUSH_BYTES} bytes"
+                    f"limit of {MAX_UNSENT_BYTES_PER_STREAM} bytes"
                 )
 
     def queue_payload(self, data: bytes) -> None:

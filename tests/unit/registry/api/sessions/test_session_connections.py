@@ -201,7 +201,7 @@ async def test_session_checks_continue_after_a_failure(harness, monkeypatch):
 
 
 async def test_session_is_closed_when_unsent_responses_exceed_the_byte_limit(harness, monkeypatch):
-    monkeypatch.setattr(connections, "MAX_UNSENT_BYTES", 10_000)
+    monkeypatch.setattr(connections, "MAX_UNSENT_BYTES_PER_SESSION", 10_000)
     client, provider = WebSocketPeer(harness), WebSocketPeer(harness)
     provider.send(protocol.Attach(lease="a"))
     for n in range(10):

@@ -160,7 +160,7 @@ async def test_responses_are_not_built_until_the_client_reads(start, connect, mo
     await raw.say(client.data_to_send())
     (server,) = await until(lambda: registry.server.nacos_grpc._port.connections)
     await until(lambda: len(server._responses._turns) + len(server._framing._blocked) >= calls)
-    assert server._framing.count_unsent_responses() <= backpressure.MAX_UNSENT_BYTES + 2 * MIB
+    assert server._framing.count_unsent_responses() <= backpressure.MAX_UNSENT_BYTES_PER_CONNECTION + 2 * MIB
 
     # Canceling the calls whose responses are queued makes room for the next ones.
     waiting = len(server._responses._turns)

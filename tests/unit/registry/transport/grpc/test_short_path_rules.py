@@ -146,7 +146,7 @@ async def test_calls_use_the_stream_limit(registry, open_client, monkeypatch):
 
 async def test_waiting_calls_use_the_memory_limit(registry, open_client, monkeypatch):
     client = await open_client(registry)
-    monkeypatch.setattr(backpressure, "MAX_UNSENT_BYTES", 1)
+    monkeypatch.setattr(backpressure, "MAX_UNSENT_BYTES_PER_CONNECTION", 1)
     monkeypatch.setattr(incomplete_grpc_messages, "MAX_BYTES_PER_ADDRESS", 1)
     await client.stop_reading()
     await client.call(LOOKUP)
