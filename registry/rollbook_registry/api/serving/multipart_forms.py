@@ -4,7 +4,7 @@ import asyncio
 import io
 import math
 from collections.abc import Callable, Container
-from typing import Final
+from typing import Final, NamedTuple
 
 from aiohttp import BodyPartReader, web
 
@@ -20,6 +20,17 @@ _CHUNK_BYTES: Final = 65_536
 _HEADER_BYTES_PER_FIELD: Final = 2048
 _MIN_LINE_BYTES: Final = 256
 """A shorter line counts as this many bytes, because aiohttp's cost depends mostly on the number of lines."""
+
+
+class Upload(NamedTuple):
+    """The fields of an upload form."""
+
+    files: dict[str, bytes]
+    texts: dict[str, str]
+
+
+UPLOAD_KEY: Final = web.RequestKey("upload", Upload)
+"""The upload, once it has been read. The Nacos router can read it early to find the credentials."""
 
 
 def _make_header_limiter(max_fields: int) -> Callable[[bytes], None]:

@@ -19,7 +19,7 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
-from rollbook_registry.api.nacos.http.configs.zip_uploads import UPLOAD_KEY
+from rollbook_registry.api.serving.multipart_forms import UPLOAD_KEY
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.console.framework.page_types import FIELDS_KEY
 

@@ -37,7 +37,6 @@ from rollbook_registry.api.nacos.http.configs.zip_exports import (
 )
 from rollbook_registry.api.nacos.http.configs.zip_uploads import (
     MAX_ARCHIVE_FILES,
-    UPLOAD_KEY,
     check_may_import,
     open_archive,
     read_upload,
@@ -51,6 +50,7 @@ from rollbook_registry.api.nacos.http.response_formats import (
     encode_json,
 )
 from rollbook_registry.api.serving.middleware import read_limited_body
+from rollbook_registry.api.serving.multipart_forms import UPLOAD_KEY
 from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.config_access import WRITE

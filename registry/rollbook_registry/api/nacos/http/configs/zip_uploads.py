@@ -8,7 +8,7 @@ The archive module is imported on first use, because most registries never need 
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from aiohttp import web
 
@@ -16,7 +16,7 @@ from rollbook.errors import Problem, bad_size
 from rollbook.model.configs import make_config_key
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.configs.archive_files import ArchiveLimits
-from rollbook_registry.api.serving.multipart_forms import read_multipart_form
+from rollbook_registry.api.serving.multipart_forms import UPLOAD_KEY, Upload, read_multipart_form
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.configs.config_center import ConfigCenter
@@ -44,17 +44,6 @@ UPLOAD_IDLE_TIMEOUT: Final = 10.0
 """Seconds that an upload can stall. This is short because other imports may be waiting for their turn."""
 
 _IMPORT_ADVICE: Final = "use rollbook config import, which does not have this limit"
-
-
-class Upload(NamedTuple):
-    """The fields of an upload form."""
-
-    files: dict[str, bytes]
-    texts: dict[str, str]
-
-
-UPLOAD_KEY: Final = web.RequestKey("upload", Upload)
-"""The upload, once it has been read. The Nacos router can read it early to find the credentials."""
 
 
 async def check_may_import(center: ConfigCenter, identity: ClientIdentity) -> None:
