@@ -14,6 +14,7 @@ metadata entry from which the registered value can be restored, even after the s
 
 import contextlib
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -35,6 +36,12 @@ SPLIT_WEIGHT_KEY: Final = "rollbook.split.weight"
 
 DUBBO_REVISION_KEY: Final = "dubbo.metadata.revision"
 """The metadata key that identifies a registration for application-level discovery."""
+DUBBO_REVISION_PATTERN: Final = re.compile(r"[0-9a-f]{32}")
+"""Matches a revision, which is the hash of an application's metadata.
+
+Dubbo stores that metadata in a configuration whose group is the revision and whose data ID is the name of the
+application.
+"""
 
 _DUBBO_MARKS: Final = {
     "weight": "rollbook.split.dubbo-weight",

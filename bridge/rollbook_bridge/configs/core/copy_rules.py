@@ -19,13 +19,7 @@ from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.config_details import MAX_SEARCH_TAG_LENGTH, MAX_TAGS
 from rollbook.model.config_responses import ConfigInfo
-from rollbook.model.configs import (
-    CONFIG_TYPES,
-    DEFAULT_CONFIG_TYPE,
-    ConfigKey,
-    compute_md5,
-    make_config_key,
-)
+from rollbook.model.configs import CONFIG_TYPES, DEFAULT_CONFIG_TYPE, ConfigKey, compute_md5, make_config_key
 from rollbook_bridge.configs.core.copy_deletion import plan_local_deletion, plan_remote_deletion
 from rollbook_bridge.configs.core.versions_and_steps import (
     CLOCK_MARGIN,
@@ -38,6 +32,7 @@ from rollbook_bridge.configs.core.versions_and_steps import (
     is_replaceable,
 )
 from rollbook_common.nacos.messages import UNSET_CONFIG_TYPES
+from rollbook_common.nacos.split_weights import DUBBO_REVISION_PATTERN
 
 HANDOVER: Final = "handover"
 """The ``reason`` for a step that transfers ownership of a configuration to the other side."""
@@ -50,8 +45,6 @@ MAX_NACOS_DESCRIPTION: Final = 128
 _APPLICATION_NAMES: Final = re.compile(r"\s*+[\w.-]*+\s*+(?:,\s*+[\w.-]*+\s*+)*+")
 _DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(?:provider|consumer)(?::.*)?")
 """Matches the data ID of a service definition, which is INTERFACE:VERSION:GROUP:SIDE:APPLICATION."""
-_DUBBO_REVISION: Final = re.compile(r"[0-9a-f]{32}")
-"""Matches the group of an application's metadata, which is a hash of that metadata."""
 
 
 def plan_config(
@@ -94,7 +87,7 @@ def _plan_dubbo(
         ]
     if _DUBBO_DEFINITION.fullmatch(key.data_id):
         directions = {policy.direction}
-    elif _DUBBO_REVISION.fullmatch(key.group) and all(b'"services"' in v.content for v in present):
+    elif DUBBO_REVISION_PATTERN.fullmatch(key.group) and all(b'"services"' in v.content for v in present):
         # Consumers need this metadata to call the instances, so copy it wherever instances are copied.
         directions = {policy.direction, *policy.service_directions}
     else:

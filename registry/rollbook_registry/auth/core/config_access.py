@@ -15,6 +15,7 @@ from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook.phrases import Phrase, gettext_noop
+from rollbook_common.nacos.split_weights import DUBBO_REVISION_PATTERN
 from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.grant_evaluation import (
     EVERYTHING,
@@ -28,9 +29,6 @@ from rollbook_registry.auth.core.role_records import PROPOSE, READ, WRITE, Grant
 from rollbook_registry.auth.core.settings import AuthSettings
 
 __all__ = ["PROPOSE", "READ", "WRITE", "ConfigAccess"]
-
-_DUBBO_REVISION: Final = re.compile(r"[0-9a-f]{32}")
-"""Matches the hash of an application's metadata, which Dubbo uses as a group."""
 
 _DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(provider|consumer)(:[^:]+)?|[^:]+:[0-9]{6,15}")
 """Matches the data ID of an interface definition, or the ``APPLICATION:REVISION`` that dubbo-go publishes.
@@ -51,7 +49,7 @@ _POD_AUTHOR: Final = re.compile(r"[^:/]+/\S+ \(\S*\)")
 def is_dubbo_revision(group: str, data_id: str) -> bool:
     # People use numbers as groups too, but their data IDs tend to be file names rather than applications.
     is_from_go = _DUBBO_GO_REVISION.fullmatch(group) and not _FILE_NAME.fullmatch(data_id)
-    return bool(is_from_go or _DUBBO_REVISION.fullmatch(group))
+    return bool(is_from_go or DUBBO_REVISION_PATTERN.fullmatch(group))
 
 
 def has_dubbo_name(key: ConfigKey) -> bool:

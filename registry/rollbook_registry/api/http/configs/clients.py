@@ -4,7 +4,6 @@ A replica tracks only its own clients, so the handlers query all replicas and me
 """
 
 import asyncio
-import re
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final
@@ -21,6 +20,7 @@ from rollbook.model.config_responses import (
 )
 from rollbook.model.configs import BETA, MAX_GRAY_IPS, ConfigKey
 from rollbook_common.api.config_delivery import DELIVERED, ConfigMismatch, ConfigMismatches
+from rollbook_common.nacos.split_weights import DUBBO_REVISION_PATTERN
 from rollbook_common.program.pacing import paced, select_paced
 from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.declarations.api_request import ApiRequest
@@ -51,13 +51,6 @@ REPLICA_TIMEOUT: Final = 2.0
 """How long to wait for reports from the other replicas, in seconds."""
 
 MAX_MISMATCHES: Final = 100
-
-_DUBBO_REVISION: Final = re.compile(r"[0-9a-f]{32}")
-"""Matches the groups in which Dubbo stores its metadata.
-
-Dubbo uses the application name as the data ID. Spring watches the same data ID, so the metadata would
-otherwise be reported as a mismatch.
-"""
 
 
 CLIENTS_LISTED: Final = parameters.make_integer_parameter(
@@ -189,12 +182,13 @@ class ConfigClientsApi:
             return make_json_response(ConfigMismatches(missing=watched, silent_replicas=sorted(silent)))
 
         # Spring routinely watches data IDs that do not exist, so a missing configuration is suspicious only
-        # if its data ID exists elsewhere and no replica has a client for it there.
+        # if its data ID exists elsewhere and no replica has a client for it there. Dubbo's metadata is
+        # excluded, because its data ID is the application's name, which Spring also watches.
         def is_candidate(key: ConfigKey) -> bool:
             return (
                 key.data_id in missing
                 and center.catalog.exists(key)
-                and not _DUBBO_REVISION.fullmatch(key.group)
+                and not DUBBO_REVISION_PATTERN.fullmatch(key.group)
                 and not center.subscriptions.find_clients(key)
                 and center.access.can_read(viewer, key)
             )
