@@ -96,9 +96,6 @@ class EventRecorder:
             await self._post_event(await self._queue.get())
             self._queue.task_done()
 
-    async def wait_until_posted(self) -> None:
-        await self._queue.join()
-
     async def _post_event(self, event: dict[str, Any]) -> None:
         path = f"/apis/events.k8s.io/v1/namespaces/{event['metadata']['namespace']}/events"
         for attempt in range(MAX_POST_ATTEMPTS):

@@ -11,6 +11,7 @@ from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 from rollbook_registry.naming.expiry import LeaseExpiry
 from rollbook_registry.naming.model.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import make_entry_record, make_lease_write
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
 from rollbook_registry.replication.core.bootstrap import SavedReplicaState
 from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
@@ -254,9 +255,12 @@ class Node:
     def take_snapshot(self, process: Process, now: float) -> SavedReplicaState:
         """Return what a snapshot would hold: every lease with its owner, and the pods."""
         catalog = process.catalog
-        ids = [(lease.origin, lease.id) for lease in catalog.leases.by_id.values()]
+        writes = []
+        for lease in catalog.leases.by_id.values():
+            records = [make_entry_record(entry) for entry in lease.entries.values()]
+            writes.append((lease.origin, make_lease_write(lease, put=records, whole=True)))
         return SavedReplicaState(
-            [(origin, catalog.leases.full_lease_write(id_)) for origin, id_ in ids],
+            writes,
             list(catalog.pods.iterate_pod_records(now)),
             process.distro.anti_entropy.positions_to_save(),
         )

@@ -22,7 +22,15 @@ from rollbook_registry.naming.model.events import (
     ServiceChanged,
 )
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.model.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord, http_lease_id
+from rollbook_registry.naming.model.leases import (
+    EntryRecord,
+    LeaseKind,
+    LeaseWrite,
+    PodRecord,
+    http_lease_id,
+    make_entry_record,
+    make_lease_write,
+)
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
@@ -324,3 +332,12 @@ class SimulatedCatalog:
 
     def reasons(self) -> list[str]:
         return [e.reason.value for e in self.take() if isinstance(e, (EntryEvent, LeaseChanged))]
+
+
+def full_lease_write(catalog: Catalog, lease_id: LeaseId) -> LeaseWrite | None:
+    """Return a write that contains all entries of a lease, or ``None`` if the lease does not exist."""
+    lease = catalog.leases.by_id.get(lease_id)
+    if lease is None:
+        return None
+    records = [make_entry_record(entry) for entry in lease.entries.values()]
+    return make_lease_write(lease, put=records, whole=True)

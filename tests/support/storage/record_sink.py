@@ -1,4 +1,4 @@
-"""A sink for the records of an etcd store."""
+"""Collects a store's records, either as they change or all at once."""
 
 import asyncio
 
@@ -27,3 +27,8 @@ class RecordSink(dict):
             while not condition():
                 self._changed.clear()
                 await self._changed.wait()
+
+
+async def read_all_values(store) -> dict[str, bytes]:
+    """Return all records of a SQLite store."""
+    return {key: value or b"" async for page in store.read_pages() for key, value in page}

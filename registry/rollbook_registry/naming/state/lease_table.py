@@ -78,14 +78,6 @@ class LeaseTable:
             if lease.origin == self.ordinal and lease.replicated:
                 yield lease.id
 
-    def full_lease_write(self, id_: LeaseId) -> LeaseWrite | None:
-        lease = self.by_id.get(id_)
-        if lease is None:
-            return None
-        return make_lease_write(
-            lease, put=[make_entry_record(lease_entry) for lease_entry in lease.entries.values()], whole=True
-        )
-
     def split_lease_writes(self, max_entries: int = ITEMS_PER_STEP) -> Iterator[tuple[int, LeaseWrite]]:
         """Yield every replicated lease with its owner's ordinal, in pieces of up to ``max_entries`` entries.
 

@@ -169,10 +169,6 @@ class SqliteStore(RecordStore):
                 )
             yield job.records
 
-    async def read_all_values(self) -> dict[str, bytes]:
-        """Return all records at once. Use `read_pages` unless the store is known to be small."""
-        return {key: value or b"" async for page in self.read_pages() for key, value in page}
-
     async def write_batch(
         self, changes: Sequence[KeyChange], *, expect: Mapping[str, bytes | None] | None = None
     ) -> None:

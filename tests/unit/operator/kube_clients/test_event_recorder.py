@@ -24,6 +24,10 @@ NOW = dt.datetime(2026, 1, 2, 3, 4, 5, 678, tzinfo=dt.UTC)
 SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
 
 
+async def wait_until_posted(recorder):
+    await recorder._queue.join()
+
+
 @pytest.mark.parametrize(
     "name", ["site", "a" * 199 + "-b", "a" * 199 + ".b", "a" * 197 + "--.b", "a.b-" * 60]
 )
@@ -69,7 +73,7 @@ async def test_each_warning_is_posted_once_despite_errors(kube, kube_server, mon
         )
 
     assert [warn("u1", "x"), warn("u1", "x"), warn("u1", "y"), warn("u2", "x")] == [True, False, True, True]
-    await recorder.wait_until_posted()
+    await wait_until_posted(recorder)
     task.cancel()
     assert [(e["regarding"]["uid"], e["note"]) for e in kube_server.events] == [
         ("u1", "x"),
@@ -109,7 +113,7 @@ async def test_an_event_in_a_deleted_namespace_is_not_retried(error):
     recorder = EventRecorder(kube, instance="operator")
     recorder.record_pod_warning(namespace="shop", name="a", uid="1", reason="NoHeartbeat", note="silent")
     posting = asyncio.create_task(recorder.post_queued_events())
-    await recorder.wait_until_posted()
+    await wait_until_posted(recorder)
     posting.cancel()
     assert kube.request.await_count == 1
 

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 from tests.support.configs.config_center import ALICE, KEY, open_config_center
 from tests.support.registry.peak_memory import make_content
+from tests.support.storage.record_sink import read_all_values
 
 from rollbook.errors import Problem
 from rollbook_common.api.rollout_updates import RolloutUpdate
@@ -86,7 +87,7 @@ async def test_the_counted_size_bounds_the_stored_size(tmp_path, details):
         for number in range(5):
             content = make_content("escapes", 5000, number).encode()
             await center.writer.publish(key, content, author=ALICE, details=details)
-        stored = await center._record_service._store.read_all_values()
+        stored = await read_all_values(center._record_service._store)
         assert (
             sum(len(name) + len(value) for name, value in stored.items()) < 1.35 * center.catalog.stored_bytes
         )

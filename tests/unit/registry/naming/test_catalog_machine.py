@@ -21,7 +21,13 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 from tests.support.registry import catalog_oracle
-from tests.support.registry.catalog import SimulatedCatalog, an_entry, key_of, result_or_error_code
+from tests.support.registry.catalog import (
+    SimulatedCatalog,
+    an_entry,
+    full_lease_write,
+    key_of,
+    result_or_error_code,
+)
 from tests.support.registry.catalog_oracle import CHECKER, OPERATOR, SESSION, Oracle
 
 from rollbook.model.records import PersistentInstance, ServiceSettings
@@ -407,10 +413,7 @@ class CatalogMachine(RuleBasedStateMachine):
         )
         self.follower.mark(*self.state.catalog.pods.iterate_pod_records(self.state.now))
         for id_ in list(self.state.catalog.leases.own_lease_ids()):
-            assert (
-                self.follower.apply_write(self.state.catalog.leases.full_lease_write(id_), origin=0)
-                == "taken"
-            )
+            assert self.follower.apply_write(full_lease_write(self.state.catalog, id_), origin=0) == "taken"
 
     def deliver(self):
         writes, self.state.writes = self.state.writes, []
@@ -463,8 +466,8 @@ class CatalogMachine(RuleBasedStateMachine):
         self.deliver()
         assert self.follower.listed_instances() == self.state.listed_instances()
         ours, theirs = self.state.catalog, self.follower.catalog
-        assert {i: ours.leases.full_lease_write(i) for i in ours.leases.own_lease_ids()} == {
-            i: theirs.leases.full_lease_write(i) for i in theirs.leases.by_id if i != PERSISTENT_LEASE_ID
+        assert {i: full_lease_write(ours, i) for i in ours.leases.own_lease_ids()} == {
+            i: full_lease_write(theirs, i) for i in theirs.leases.by_id if i != PERSISTENT_LEASE_ID
         }
         assert list(theirs.leases.own_lease_ids()) == []
         assert self.follower.writes == [] or all(isinstance(t, PodsEnded) for t in self.follower.writes)
@@ -474,7 +477,7 @@ class CatalogMachine(RuleBasedStateMachine):
         catalog = self.state.catalog
         on_disk = {id_: _sorted(w) for id_, (_, w) in self.state.disk.leases.items()}
         assert on_disk == {
-            id_: _sorted(catalog.leases.full_lease_write(id_)) for id_ in catalog.leases.own_lease_ids()
+            id_: _sorted(full_lease_write(catalog, id_)) for id_ in catalog.leases.own_lease_ids()
         }
         assert {p.uid for p in self.state.disk.pods(0.0)} == self.oracle.ended_pods
 

@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from tests.support.registry.catalog import SimulatedCatalog, a_ref, a_write, an_entry
+from tests.support.registry.catalog import SimulatedCatalog, a_ref, a_write, an_entry, full_lease_write
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import make_service_key
@@ -159,7 +159,7 @@ def test_replicated_instances_are_never_rejected(state):
     """Another replica has already confirmed these registrations to the clients."""
     other = SimulatedCatalog(ordinal=1)
     other.enter("b", *(an_entry(p) for p in range(1, 6)))
-    assert state.apply_write(other.catalog.leases.full_lease_write("b"), origin=1) == "taken"
+    assert state.apply_write(full_lease_write(other.catalog, "b"), origin=1) == "taken"
     assert len(state.shown()) == 5
 
 

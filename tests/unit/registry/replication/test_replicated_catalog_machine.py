@@ -11,7 +11,13 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
-from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, result_or_error_code
+from tests.support.registry.catalog import (
+    SimulatedCatalog,
+    a_ref,
+    an_entry,
+    full_lease_write,
+    result_or_error_code,
+)
 
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.model.events import PodsEnded
@@ -73,7 +79,7 @@ class ReplicatedCatalogMachine(RuleBasedStateMachine):
             self.queue_writes()
             owner = self.replicas[origin].catalog
             if message.id in set(owner.leases.own_lease_ids()):
-                self.links[link].append(owner.leases.full_lease_write(message.id))
+                self.links[link].append(full_lease_write(owner, message.id))
         self.queue_writes()
 
     @rule(a=replicas, b=replicas, most=st.integers(1, 4))
@@ -225,8 +231,8 @@ class ReplicatedCatalogMachine(RuleBasedStateMachine):
             assert not any(lease.orphan for lease in replica.catalog.leases.by_id.values())
             for id_, n in owners.items():
                 ours, theirs = (
-                    replica.catalog.leases.full_lease_write(id_),
-                    self.replicas[n].catalog.leases.full_lease_write(id_),
+                    full_lease_write(replica.catalog, id_),
+                    full_lease_write(self.replicas[n].catalog, id_),
                 )
                 assert _comparable_fields(ours) == _comparable_fields(theirs)
             for uid in self.ended:

@@ -12,6 +12,7 @@ from tests.support.registry.catalog import (
     a_ref,
     a_write,
     an_entry,
+    full_lease_write,
     result_or_error_code,
 )
 
@@ -72,7 +73,7 @@ def _outcome(catalog):
         if lease is not None
     }
     state = {id_: (_fields(lease), entries) for id_, (lease, entries) in state.items()}
-    records = [catalog.leases.full_lease_write(id_) for id_ in leases]
+    records = [full_lease_write(catalog, id_) for id_ in leases]
     lists = {service.key: (dict(service.instances), service.healthy) for service in catalog.services}
     return changed, others, state, records, lists, catalog.services.instance_count, catalog.catalog_digest
 
@@ -662,7 +663,7 @@ def test_takeover_with_immediate_deletion_ends_the_lease_on_all_replicas(state):
     """An instance registered over plain HTTP can be deregistered through any replica."""
     owner = SimulatedCatalog(ordinal=1)
     owner.register_http(an_entry())
-    state.apply_write(owner.catalog.leases.full_lease_write(HTTP), origin=1)
+    state.apply_write(full_lease_write(owner.catalog, HTTP), origin=1)
     state.take()
     assert state.delete(a_ref())
     (write,) = take_writes(state)
@@ -941,9 +942,9 @@ def test_new_epoch_resets_the_synced_flag(state):
     state.enter("op", an_entry(owner="u"), operator=True, epoch=1)
     state.synced("op")
     state.attach("op", operator=True, epoch=2)
-    assert not state.catalog.leases.full_lease_write("op").synced
+    assert not full_lease_write(state.catalog, "op").synced
     state.synced("op")
-    assert state.catalog.leases.full_lease_write("op").synced
+    assert full_lease_write(state.catalog, "op").synced
 
 
 def test_replicated_entries_keep_their_original_epoch(state):
@@ -952,7 +953,7 @@ def test_replicated_entries_keep_their_original_epoch(state):
     state.attach("first", operator=True, epoch=3)
     follower = SimulatedCatalog(ordinal=1)
     for id_ in state.catalog.leases.own_lease_ids():
-        follower.apply_write(state.catalog.leases.full_lease_write(id_), origin=0)
+        follower.apply_write(full_lease_write(state.catalog, id_), origin=0)
     assert follower.only().weight == state.only().weight == 2.0
 
 
@@ -965,8 +966,8 @@ def test_higher_operator_epoch_wins_regardless_of_entry_order(state):
     state.apply_write(new, origin=2)
     assert state.only().weight == 2.0
     third = SimulatedCatalog(ordinal=3)
-    third.apply_write(state.catalog.leases.full_lease_write("old"), origin=1)
-    third.apply_write(state.catalog.leases.full_lease_write("new"), origin=2)
+    third.apply_write(full_lease_write(state.catalog, "old"), origin=1)
+    third.apply_write(full_lease_write(state.catalog, "new"), origin=2)
     assert third.only().weight == 2.0
 
 
@@ -996,7 +997,7 @@ def test_one_write_can_contain_both_a_silent_and_an_expired_entry(state):
     state.wait(4.0)
     (write,) = take_writes(state)
     assert ([r.entry.port for r in write.put], [ref.port for ref in write.drop]) == ([8080], [81])
-    assert list(state.disk.leases["a"][1].put) == list(state.catalog.leases.full_lease_write("a").put)
+    assert list(state.disk.leases["a"][1].put) == list(full_lease_write(state.catalog, "a").put)
 
 
 def test_a_replicated_recovery_is_one_event(state):

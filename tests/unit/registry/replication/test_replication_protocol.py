@@ -6,7 +6,7 @@ import random
 import msgspec
 import pytest
 from tests.support.programs.retained_memory import measure_retained_mib
-from tests.support.registry.catalog import ORDERS, a_ref, a_write, an_entry
+from tests.support.registry.catalog import ORDERS, a_ref, a_write, an_entry, full_lease_write
 
 from rollbook.errors import Problem
 from rollbook.model import Entry
@@ -765,7 +765,7 @@ def test_an_empty_replica_waits_for_a_peers_snapshot(net):
     net.start(1)
     net.run(8.0)
     donor.register("a", an_entry())
-    saved = SavedReplicaState([(0, donor.catalog.leases.full_lease_write("a"))], [])
+    saved = SavedReplicaState([(0, full_lease_write(donor.catalog, "a"))], [])
     net.replicas.clear()
     empty = net.start(1, boot="1.2", bootstrap_wait=1.0)
     net.start(0, boot="0.2", saved=saved)
@@ -931,7 +931,7 @@ def test_old_snapshot_does_not_restore_leases_ended_on_a_ready_peer(cluster):
     replica.register("a", an_entry(1))
     replica.register("b", an_entry(2))
     cluster.deliver()
-    saved = SavedReplicaState([(0, replica.catalog.leases.full_lease_write(i)) for i in ("a", "b")], [])
+    saved = SavedReplicaState([(0, full_lease_write(replica.catalog, i)) for i in ("a", "b")], [])
     replica.do(lambda r: r.catalog.registrations.release_lease("a", cluster.now))
     cluster.deliver()
     cluster.kill(0)
@@ -979,7 +979,7 @@ def test_lease_ended_elsewhere_is_removed_after_an_isolated_restore(cluster):
     old.register("a", an_entry(1))
     old.register("b", an_entry(2))
     cluster.deliver()
-    saved = SavedReplicaState([(0, old.catalog.leases.full_lease_write(i)) for i in ("a", "b")], [])
+    saved = SavedReplicaState([(0, full_lease_write(old.catalog, i)) for i in ("a", "b")], [])
     cluster.kill(0, seen=True)
     cluster.run(3.0)
     cluster.replicas[1].register("a", an_entry(1))
@@ -1003,8 +1003,8 @@ def test_lease_ends_known_to_provisional_replicas_override_snapshots(net):
     other.register("c", an_entry(3))
     net.deliver()
     saved = SavedReplicaState(
-        [(0, old.catalog.leases.full_lease_write(i)) for i in ("a", "b")]
-        + [(1, old.catalog.leases.full_lease_write("c"))],
+        [(0, full_lease_write(old.catalog, i)) for i in ("a", "b")]
+        + [(1, full_lease_write(old.catalog, "c"))],
         [],
     )
     net.kill(0, seen=True)
@@ -1070,7 +1070,7 @@ def test_catalog_of_a_ready_peer_overrides_a_restored_snapshot(cluster):
     replica.register("a", an_entry(1))
     replica.register("b", an_entry(2))
     cluster.deliver()
-    saved = SavedReplicaState([(0, replica.catalog.leases.full_lease_write(i)) for i in ("a", "b")], [])
+    saved = SavedReplicaState([(0, full_lease_write(replica.catalog, i)) for i in ("a", "b")], [])
     replica.do(lambda r: r.catalog.registrations.release_lease("a", cluster.now))
     cluster.deliver()
     cluster.kill(0)
@@ -1107,7 +1107,7 @@ def test_two_snapshots_are_merged(net):
     net.run(8.0)
     donor.register("a", an_entry(1))
     donor.register("b", an_entry(2))
-    older, newer = donor.catalog.leases.full_lease_write("a"), donor.catalog.leases.full_lease_write("b")
+    older, newer = full_lease_write(donor.catalog, "a"), full_lease_write(donor.catalog, "b")
     net.replicas.clear()
     net.start(1, boot="1.2", saved=SavedReplicaState([(0, older), (0, newer)], []))
     net.run(6.0)
@@ -1120,7 +1120,7 @@ def test_two_snapshots_are_merged(net):
 def saved_state(replica):
     """Return the state that a replica would save now."""
     leases = list(replica.catalog.leases.by_id.values())
-    writes = [(lease.origin, replica.catalog.leases.full_lease_write(lease.id)) for lease in leases]
+    writes = [(lease.origin, full_lease_write(replica.catalog, lease.id)) for lease in leases]
     return SavedReplicaState(writes, [], replica.distro.anti_entropy.positions_to_save())
 
 
@@ -1712,7 +1712,7 @@ def test_the_digest_covers_the_content():
     catalog = Catalog(ExpiryTimings())
     catalog.registrations.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder=1, now=0.0)
     catalog.registrations.register_entries("a", [an_entry(port) for port in range(1, 30)], 0.0)
-    record = catalog.leases.full_lease_write("a")
+    record = full_lease_write(catalog, "a")
     copy, other = LeaseCopy(record), LeaseCopy(record)
     for entry in record.put:
         copy.put_entry(entry)

@@ -18,6 +18,7 @@ from tests.support.programs.killed_writers import (
     write_batches,
     write_on_a_small_disk,
 )
+from tests.support.storage.record_sink import read_all_values
 from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.errors import Problem
@@ -144,7 +145,7 @@ async def test_waiting_writes_are_committed_together(open_store):
     changes = [KeyChange(k, b"2" if n % 2 else None) for n, k in enumerate(keys)]
     await asyncio.gather(*(store.write_batch([c], expect={c.key: b"1"}) for c in changes))
     assert store.commit_count < 30
-    assert await store.read_all_values() == memory == dict.fromkeys(keys[1::2], b"2")
+    assert await read_all_values(store) == memory == dict.fromkeys(keys[1::2], b"2")
 
 
 async def test_writes_in_consecutive_loop_iterations_share_a_commit(open_store):
@@ -173,7 +174,7 @@ async def test_writes_that_race_with_the_thread_are_neither_lost_nor_left_waitin
             assert memory[key] == b"%d" % number
 
     await asyncio.gather(*map(write, "abc"))
-    assert await store.read_all_values() == memory
+    assert await read_all_values(store) == memory
 
 
 async def test_a_failed_expectation_changes_nothing(open_store):
@@ -443,7 +444,7 @@ async def test_a_failed_reopen_is_retried_without_client_requests(open_store, fa
     assert (store.failure, memory) == (StoreOutcome.IO_ERROR, {})
     faults.clear()
     await until(lambda: store.failure is None)
-    assert await store.read_all_values() == memory == {"a": b"1"}
+    assert await read_all_values(store) == memory == {"a": b"1"}
 
 
 async def test_reads_succeed_while_writes_fail_and_do_not_clear_the_failure(open_store, faults):
@@ -464,7 +465,7 @@ async def test_a_failed_checkpoint_is_reported_and_retried(open_store, faults, p
     await until(lambda: store.failure is StoreOutcome.IO_ERROR)
     faults.clear()
     await until(lambda: store.failure is None and not Path(f"{path}-wal").stat().st_size)
-    assert await store.read_all_values() == {"a": b"1"}
+    assert await read_all_values(store) == {"a": b"1"}
 
 
 async def test_the_failure_lasts_until_the_failed_write_would_fit(open_store, faults, monkeypatch):

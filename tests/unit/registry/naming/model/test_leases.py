@@ -3,7 +3,15 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.registry.catalog import ORDERS, TICK, SimulatedCatalog, a_ref, an_entry, key_of
+from tests.support.registry.catalog import (
+    ORDERS,
+    TICK,
+    SimulatedCatalog,
+    a_ref,
+    an_entry,
+    full_lease_write,
+    key_of,
+)
 
 from rollbook.errors import Problem
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
@@ -382,7 +390,7 @@ def test_http_registration_fast_path_matches_the_general_path(entry):
             results.append(
                 (
                     catalog.take_events(),
-                    catalog.leases.full_lease_write(lease),
+                    full_lease_write(catalog, lease),
                     catalog.catalog_digest,
                     state,
                     there,
