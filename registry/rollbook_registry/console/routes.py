@@ -13,11 +13,7 @@ from aiohttp import web
 from rollbook import __version__
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase
-from rollbook_registry.api.serving.middleware import (
-    AUTHENTICATOR_KEY,
-    IDENTITY_KEY,
-    authenticate_request,
-)
+from rollbook_registry.api.serving.middleware import AUTHENTICATOR_KEY, IDENTITY_KEY, authenticate_request
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, ANONYMOUS_ROLES, ClientIdentity
@@ -28,7 +24,7 @@ from rollbook_registry.console.configs.actions import ConfigActions
 from rollbook_registry.console.configs.bulk_actions import ConfigSelection
 from rollbook_registry.console.configs.editor import ConfigEditor
 from rollbook_registry.console.configs.imports import ConfigImport
-from rollbook_registry.console.configs.pages import ConfigPages
+from rollbook_registry.console.configs.pages import ConfigFormContext, ConfigPages
 from rollbook_registry.console.configs.proposals import ProposalPages
 from rollbook_registry.console.configs.replace import ConfigReplacement
 from rollbook_registry.console.framework.action_form import ActionPages
@@ -95,16 +91,17 @@ class Console:
         self._drafts = Drafts(renderer, sessions)
         api = ApiCaller(context.api_routes)
         actions = ActionPages(renderer, sessions, api)
-        config_import = ConfigImport(context.configs, renderer, sessions, api)
+        form_context = ConfigFormContext(context.configs, renderer, sessions, api)
+        config_import = ConfigImport(form_context)
         config_pages = ConfigPages(context, renderer, api)
         login_pages = LoginPages(renderer, sessions, api, audience=context.settings.audience)
         self._pages = [
             *ServicePages(context, renderer).pages(),
             *ClientPages(context, renderer).make_pages(),
             *config_pages.make_pages(),
-            *ConfigEditor(context.configs, renderer, sessions, api).make_pages(),
-            *ProposalPages(context.configs, renderer, sessions, api).make_pages(),
-            *ConfigReplacement(context.configs, renderer, sessions, api).make_pages(),
+            *ConfigEditor(form_context).make_pages(),
+            *ProposalPages(form_context).make_pages(),
+            *ConfigReplacement(form_context).make_pages(),
             *config_import.make_pages(),
             *ConfigSelection(context.configs, config_pages, config_import).make_pages(actions),
             *ConfigActions(context.configs).make_pages(actions),

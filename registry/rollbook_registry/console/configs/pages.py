@@ -45,6 +45,7 @@ from rollbook_registry.console.framework.rendering import (
     format_namespace,
     make_config_url,
 )
+from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
 from rollbook_registry.console.text.line_changes import mark_values
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.config_clients import ClientGroup, group_clients
@@ -195,6 +196,15 @@ class NamespaceComparison(NamedTuple):
             if shown := keys[max(0, start) : max(0, end)]:
                 yield title, sorted(shown, key=lambda key: not self.needs_attention(key))
             start, end = start - len(keys), end - len(keys)
+
+
+class ConfigFormContext(NamedTuple):
+    """The dependencies of the forms that change configurations."""
+
+    center: ConfigCenter
+    renderer: Renderer
+    sessions: BrowserSessions
+    api: ApiCaller
 
 
 class ConfigPages:

@@ -18,7 +18,6 @@ from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
-from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.proposal_rules import compute_proposal_etag, make_no_proposal_error
 from rollbook_registry.configs.core.records import PROPOSAL, VersionKey
 from rollbook_registry.configs.core.write_request import Author
@@ -26,14 +25,15 @@ from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_
 from rollbook_registry.console.configs.pages import (
     CONFIG_PATH,
     CONFIGS_PATH,
+    ConfigFormContext,
     compare_versions,
     get_config_key,
 )
-from rollbook_registry.console.framework.api_calls import ApiCaller, make_config_call
+from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.forms import read_form
 from rollbook_registry.console.framework.page_types import Page, PageRequest
-from rollbook_registry.console.framework.rendering import Renderer, make_config_url
-from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, BrowserSessions
+from rollbook_registry.console.framework.rendering import make_config_url
+from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.config_text import DiffLine
 
@@ -60,13 +60,8 @@ class ProposalView(NamedTuple):
 
 
 class ProposalPages:
-    def __init__(
-        self, center: ConfigCenter, renderer: Renderer, sessions: BrowserSessions, api: ApiCaller
-    ) -> None:
-        self._center = center
-        self._renderer = renderer
-        self._sessions = sessions
-        self._api = api
+    def __init__(self, context: ConfigFormContext) -> None:
+        self._context = context
         self._diffs = RequestQueue("diffs")
 
     def make_pages(self) -> list[Page]:
@@ -75,7 +70,7 @@ class ProposalPages:
 
     async def handle_decision(self, request: PageRequest) -> web.Response:
         key, values = get_config_key(request), await read_form(request.http)
-        self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
+        self._context.sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
         step = values.get_text("step")
         if step not in _OPERATIONS:
             raise bad_value("step", step, Phrase("one of: %(choices)s", choices=", ".join(_OPERATIONS)))
@@ -87,14 +82,14 @@ class ProposalPages:
         call = make_config_call(_OPERATIONS[step], key, query=query)
         try:
             etag = f'"{values.get_text("etag")}"'
-            await self._api.call_api(request.http, call._replace(if_match=etag), request.viewer)
+            await self._context.api.call_api(request.http, call._replace(if_match=etag), request.viewer)
         except Problem as problem:
             return await self.show_proposal(request, problem)
-        back = make_config_url(key) if self._center.catalog.list_records(key) else CONFIGS_PATH
-        return self._sessions.redirect_with_notice(request.http, back, notice)
+        back = make_config_url(key) if self._context.center.catalog.list_records(key) else CONFIGS_PATH
+        return self._context.sessions.redirect_with_notice(request.http, back, notice)
 
     async def show_proposal(self, request: PageRequest, problem: Problem | None = None) -> web.Response:
-        center, key, viewer = self._center, get_config_key(request), request.viewer
+        center, key, viewer = self._context.center, get_config_key(request), request.viewer
         center.check_enabled()
         await center.authorize(viewer, key, READ)
         async with self._diffs.take_turn():
@@ -123,11 +118,11 @@ class ProposalPages:
             can_publish=center.access.can_access(viewer, key, WRITE),
             is_own=is_author and center.access.can_access(viewer, key, PROPOSE),
             command=_format_rollout_command(key, etag),
-            form_token=self._sessions.make_form_token(request.http),
+            form_token=self._context.sessions.make_form_token(request.http),
             problem=problem,
         )
         status = problem.status if problem is not None else 200
-        return await self._renderer.render_large_page(
+        return await self._context.renderer.render_large_page(
             "config_proposal.html", view, diff=lines, viewer=viewer, path=request.http.path, status=status
         )
 

@@ -12,7 +12,6 @@ from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook.phrases import Phrase
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.text_replacement import Replacement
-from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter
@@ -30,18 +29,14 @@ from rollbook_registry.console.configs.bulk_changes import (
     explain_refusal,
     list_excluded,
 )
-from rollbook_registry.console.configs.pages import CONFIGS_PATH
+from rollbook_registry.console.configs.pages import CONFIGS_PATH, ConfigFormContext
 from rollbook_registry.console.framework.action_form import compute_version
-from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller, make_config_call
+from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.recent_searches import get_search_text
-from rollbook_registry.console.framework.rendering import Renderer, make_query_url
-from rollbook_registry.console.framework.sessions_and_csrf import (
-    FORM_TOKEN_FIELD,
-    SEARCH_PATH,
-    BrowserSessions,
-)
+from rollbook_registry.console.framework.rendering import make_query_url
+from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, SEARCH_PATH
 from rollbook_registry.console.views.config_text import compare_texts
 
 REPLACE_PATH: Final = "/console/replace-configs"
@@ -72,13 +67,8 @@ class ReplaceView(NamedTuple):
 
 
 class ConfigReplacement:
-    def __init__(
-        self, center: ConfigCenter, renderer: Renderer, sessions: BrowserSessions, api: ApiCaller
-    ) -> None:
-        self._center = center
-        self._renderer = renderer
-        self._sessions = sessions
-        self._api = api
+    def __init__(self, context: ConfigFormContext) -> None:
+        self._context = context
         self._queue = RequestQueue("replacements")
 
     def make_pages(self) -> list[Page]:
@@ -91,18 +81,20 @@ class ConfigReplacement:
         ]
 
     async def show_form(self, request: PageRequest) -> web.Response:
-        self._center.check_enabled()
+        self._context.center.check_enabled()
         old = request.get_text("old") or get_search_text(request)
         values = FormValues({"old": old, "namespace": request.namespace})
-        return await self._render(request, ReplaceView(values, self._sessions.make_form_token(request.http)))
+        return await self._render(
+            request, ReplaceView(values, self._context.sessions.make_form_token(request.http))
+        )
 
     async def handle_form(self, request: PageRequest) -> web.Response:
-        self._center.check_enabled()
+        self._context.center.check_enabled()
         values = await read_form(request.http)
-        self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
-        self._center.access.check_reads_any(request.viewer)
+        self._context.sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
+        self._context.center.access.check_reads_any(request.viewer)
         replacement = Replacement(values.get_raw("old"), values.get_raw("new"))
-        view = ReplaceView(values, self._sessions.make_form_token(request.http))
+        view = ReplaceView(values, self._context.sessions.make_form_token(request.http))
         digest = compute_version([*replacement, values.get_text("namespace")])
         async with self._queue.take_turn():
             try:
@@ -111,7 +103,9 @@ class ConfigReplacement:
                 # If a string was edited after the preview, the new preview is shown instead.
                 if values.get_text("step") == "publish" and values.get_text("reviewed") == digest:
                     make_call = partial(self._make_call, replacement, check_note(values.get_text("note")))
-                    outcomes = await apply_selected(self._center, self._api, request, values, make_call)
+                    outcomes = await apply_selected(
+                        self._context.center, self._context.api, request, values, make_call
+                    )
                     view = view._replace(outcomes=outcomes, undo_url=_make_undo_url(outcomes))
             except Problem as problem:
                 view = view._replace(problem=problem)
@@ -122,7 +116,7 @@ class ConfigReplacement:
             return await self._render(request, view)
 
     def _make_call(self, replacement: Replacement, note: str, key: ConfigKey) -> ApiCall:
-        config = self._center.catalog.find_version(VersionKey(key))
+        config = self._context.center.catalog.find_version(VersionKey(key))
         call = make_config_call("publish_config", key, query={"note": note} if note else {})
         content = replacement.apply(config.content if config is not None else b"")
         return call._replace(text=content)
@@ -133,13 +127,13 @@ class ConfigReplacement:
         old = replacement.old.encode()
         wanted = ConfigFilter(view.values.get_text("namespace") or None, text=old, allows_escapes=True)
         published = {outcome.key for outcome in view.outcomes if not outcome.failure}
-        found = await self._center.search_configs(wanted, request.viewer)
+        found = await self._context.center.search_configs(wanted, request.viewer)
         found = [c for c in found if not c.record.encrypted_data_key and c.key.config not in published]
         if view.outcomes:
             # Make room for the configurations that did not fit in the previous preview.
             found.sort(key=lambda c: str(c.key.config) in view.excluded)
         # Configurations that cannot be changed come last, so that they cannot crowd out the others.
-        refusals = {c.key: explain_refusal(self._center, request, c.key.config) for c in found[:2000]}
+        refusals = {c.key: explain_refusal(self._context.center, request, c.key.config) for c in found[:2000]}
         changes, size = [], 0
         found.sort(key=lambda c: bool(refusals.get(c.key, True)) or old not in c.content)
         for config in found[:MAX_CHANGES]:
@@ -153,7 +147,7 @@ class ConfigReplacement:
                 )
             changes.append(change)
             size += sum(len(line.text) for line in change.lines)
-        gray = await search_gray_releases(self._center, wanted, request.viewer)
+        gray = await search_gray_releases(self._context.center, wanted, request.viewer)
         keys = [config.key for config in gray[:MAX_CHANGES]]
         # A change with a warning stays selected only if the viewer selected it for these same strings.
         is_reviewed = view.values.get_text("reviewed") == view.digest
@@ -165,7 +159,7 @@ class ConfigReplacement:
         )
 
     async def _render(self, request: PageRequest, view: ReplaceView) -> web.Response:
-        return await self._renderer.render_large_page(
+        return await self._context.renderer.render_large_page(
             "config_replace.html",
             view,
             diff=[line for change in view.changes or () for line in change.lines],
