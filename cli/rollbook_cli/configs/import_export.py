@@ -416,7 +416,7 @@ async def _fetch_history(api: ApiClient, key: ConfigKey) -> list[ConfigInfo]:
 
 async def _differs(api: ApiClient, item: _PlannedImport, info: ConfigInfo) -> bool:
     config = item.config
-    if item.md5 != info.md5 or config.find_changed_details(info):
+    if not config.is_unchanged(item.md5, info):
         return True
     if not config.encrypted_data_key:
         return False

@@ -94,6 +94,10 @@ class ArchivedConfig(NamedTuple):
         """
         return [name for name, value in self.details.items() if getattr(present, name, value) != value]
 
+    def is_unchanged(self, md5: str, present: ExistingConfig) -> bool:
+        """Return whether importing content with the hash ``md5`` would leave ``present`` as it is."""
+        return md5 == present.md5 and not self.find_changed_details(present)
+
     def is_outdated(self, namespace: str, versions: Sequence[ExportedVersion]) -> bool:
         """Return whether the original configuration has been changed or deleted since the export.
 
@@ -103,6 +107,11 @@ class ArchivedConfig(NamedTuple):
         origins = [format_origin(namespace, each.created_at, each.version) for each in versions]
         is_same_config = self.origin.rpartition("/")[0] in {origin.rpartition("/")[0] for origin in origins}
         return is_same_config and self.origin != origins[0]
+
+
+class ExistingConfig(Protocol):
+    @property
+    def md5(self) -> str: ...
 
 
 class ExportedVersion(Protocol):

@@ -303,9 +303,9 @@ class ConfigImport:
                 Phrase("%(key)s already exists, and you do not have permission to read it", key=key),
             )
         if present is not None:
-            changed_details = tuple(config.archived.find_changed_details(present.record))
-            if present.record.md5 == config.md5 and not changed_details:
+            if config.archived.is_unchanged(config.md5, present.record):
                 return None
+            changed_details = tuple(config.archived.find_changed_details(present.record))
             if present.record.encrypted_data_key and not config.archived.encrypted_data_key:
                 # New content without a data key removes the stored key, so the preview must say so.
                 changed_details += ("encrypted_data_key",) if present.record.md5 != config.md5 else ()
