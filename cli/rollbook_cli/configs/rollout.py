@@ -143,7 +143,8 @@ async def roll_out_config(
             raise click.UsageError("FILE cannot be combined with --proposal")
         etag = await review_proposal(api, data_id, etag, "Roll out")
         pending = await api.fetch_json(proposal_url_path(data_id), Proposal)
-        # The rollout itself reports an outdated ETag.
+        # If the ETags differ, this is not the proposal that the user reviewed, so its base version is
+        # irrelevant. The rollout detects that case later and fails with its own error message.
         if pending.etag == etag and pending.base_version != pending.current_version:
             raise click.ClickException(describe_outdated(pending))
         text = pending.content.encode()

@@ -16,7 +16,10 @@ REMOVALS_PER_STEP: Final = 100
 """The number of leases to remove in one step. Each lease can contain several instances."""
 
 LISTENERS_PER_STEP: Final = 32
-"""The number of listeners to add before checking the time. Most listen requests need no check."""
+"""The number of configuration listeners to process before checking whether it is time to pause.
+
+Most listen requests contain fewer listeners than this, so they are handled without any check.
+"""
 
 LARGE_READS_PER_ITERATION: Final = 8
 """Readers of large content take turns, because serving thousands at once would block the event loop."""

@@ -131,7 +131,8 @@ def create_pod_reports(pod: Mapping[str, Any], state: ReportedState, node_zone: 
     # report. Including the restart count ensures that every restart produces one.
     details["restarts"] = str(count_restarts(pod))
     details[WORKLOAD_KEY] = find_workload(metadata)[0]
-    # Normalize the zone like the instance cluster of a pod that the operator registers, so that they match.
+    # When the operator registers a pod, it converts the zone to a valid instance cluster name, so "eu_1"
+    # becomes "eu-1". Apply the same conversion here, so that a zone has the same name for every pod.
     cluster = (metadata.get("annotations") or {}).get(CLUSTER, DEFAULT_CLUSTER).strip()
     zone = cluster_from_zone(node_zone if cluster == DEFAULT_CLUSTER else cluster)
     if zone != DEFAULT_CLUSTER:

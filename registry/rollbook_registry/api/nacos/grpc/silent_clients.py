@@ -17,7 +17,11 @@ than shut down.
 """
 
 LATE_THRESHOLD: Final = 1.25
-"""Checks run every second. After a gap of this many seconds, requests may be waiting to be read."""
+"""A silence check is late if it runs this many seconds after the previous check, instead of one second.
+
+A late check means that the registry has been busy, so a client's request may have arrived without being read.
+Such a check does not repeat any configuration pushes.
+"""
 
 
 class SilenceDetector:

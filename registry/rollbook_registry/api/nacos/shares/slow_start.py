@@ -35,7 +35,10 @@ def find_ready_time(groups: EntryGroups, instance: Instance) -> float:
             text = each.entry.metadata[READY_AT_KEY]
             if text.isdecimal():
                 return float(text)
-            return 0.0 if each.silent else math.inf  # Only a running operator can open the gate.
+            # The value is "pending" until the operator opens the pod's readiness gate. If the operator has
+            # stopped sending heartbeats, the value will not change, and the pod would stay in slow start
+            # indefinitely. Treat the time as unknown in that case.
+            return 0.0 if each.silent else math.inf
     return 0.0
 
 
