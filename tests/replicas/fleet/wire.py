@@ -10,7 +10,7 @@ import os
 import struct
 from collections import deque
 
-from fleet.network import Host
+lazy from fleet.network import Host
 
 _TUNSETIFF = 0x400454CA
 _IFF_TAP, _IFF_NO_PI = 0x0002, 0x1000

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from simulation.run import Run
 from simulation.world import InvariantViolation
+lazy from simulation.run import Run
 
 
 class Plan(NamedTuple):

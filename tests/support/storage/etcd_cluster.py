@@ -18,7 +18,7 @@ from tests.support.timeouts import TIMEOUT
 
 from clusters.recipe import CONDA_ENVIRONMENTS
 from clusters.testbed import Testbed
-from fleet.network import Host
+lazy from fleet.network import Host
 
 
 @functools.cache
