@@ -11,8 +11,11 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 from tests.support.console import chromium
+from tests.support.console.template_cache import _compile_each_template_once
 from tests.support.registry.servers import starter
 from tests.support.timeouts import TIMEOUT
+
+__all__ = ["_compile_each_template_once"]
 
 expect.set_options(timeout=TIMEOUT * 1000)
 

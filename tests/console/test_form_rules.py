@@ -251,6 +251,15 @@ def name_form(form):
     return "-".join(re.findall(r"[\w-]+", re.sub(r"^/console|\{\w+\}", "", form.route) + " " + form.variant))
 
 
+SAMPLE_FORMS = {"services-instances-override", "users-password", "configs-edit", "import-configs"}
+"""A simple form, a form with a password, the editor with its review, and an upload."""
+
+
+def mark_unless_sample(form):
+    """Return the marks for a rule that the form framework implements, which needs only a sample in CI."""
+    return () if name_form(form) in SAMPLE_FORMS else pytest.mark.thorough
+
+
 def for_forms(condition=lambda _: True):
     return pytest.mark.parametrize("form", list(filter(condition, FORMS)), ids=name_form)
 
@@ -258,6 +267,7 @@ def for_forms(condition=lambda _: True):
 async def test_the_inventory_covers_every_form(routes):
     assert routes["POST"] == {form.route for form in FORMS} | inventory.EXEMPT_ROUTES.keys()
     assert all(inventory.EXEMPT_ROUTES.values())
+    assert set(map(name_form, FORMS)) >= SAMPLE_FORMS
     for form in FORMS:
         for part in (form.result, form.rivals, form.bad):
             assert part.reason if isinstance(part, Exempt) else part, form.route
@@ -335,7 +345,9 @@ async def test_a_form_changes_only_what_was_edited(site, form):
     await site.check_result(form, before)
 
 
-@for_forms()
+@pytest.mark.parametrize(
+    "form", [pytest.param(form, id=name_form(form), marks=mark_unless_sample(form)) for form in FORMS]
+)
 async def test_a_double_click_and_a_reload_make_one_change(site, form, monkeypatch):
     before = await site.open(form)
     await site.perform(*form.steps[:-1])
@@ -372,7 +384,7 @@ async def test_a_double_click_and_a_reload_make_one_change(site, form, monkeypat
 @pytest.mark.parametrize(
     ("form", "position"),
     [
-        pytest.param(form, position, id=f"{name_form(form)}, {step}")
+        pytest.param(form, position, id=f"{name_form(form)}, {step}", marks=mark_unless_sample(form))
         for form in FORMS
         for position, step in enumerate(form.steps)
         if isinstance(step, str)

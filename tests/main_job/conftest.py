@@ -5,11 +5,12 @@ import contextlib
 import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
+from tests.support.console.template_cache import _compile_each_template_once
 from tests.support.kubernetes.fake_api_server import FakeKube
 from tests.support.kubernetes.rollbook_processes import ComponentLauncher, PodApplication
 from tests.support.network.fixtures import _restrict_to_loopback
 
-__all__ = ["_restrict_to_loopback"]
+__all__ = ["_compile_each_template_once", "_restrict_to_loopback"]
 
 
 @pytest.fixture

@@ -5,12 +5,12 @@ import logging
 import os
 
 import hypothesis
-import jinja2
 import pytest
 import structlog
+from tests.support.console.template_cache import _compile_each_template_once
 from tests.support.network.fixtures import _restrict_to_loopback
 
-__all__ = ["_restrict_to_loopback"]
+__all__ = ["_compile_each_template_once", "_restrict_to_loopback"]
 
 hypothesis.settings.register_profile(
     "rollbook", max_examples=50, deadline=None, derandomize=bool(os.environ.get("CI"))
@@ -56,19 +56,3 @@ def _restore_logging(monkeypatch):
     if root.handlers != handlers:
         root.handlers[:] = handlers
         root.setLevel(level)
-
-
-@pytest.fixture(autouse=True, scope="session")
-def _compile_each_template_once():
-    """Share compiled templates between registries, because compiling them dominates the console tests."""
-    compile_template, compiled = jinja2.Environment.compile, {}
-
-    def compile_once(environment, *arguments, **options):
-        key = (*arguments, *options.items())
-        if key not in compiled:
-            compiled[key] = compile_template(environment, *arguments, **options)
-        return compiled[key]
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(jinja2.Environment, "compile", compile_once)
-        yield
