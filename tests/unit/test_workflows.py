@@ -77,6 +77,23 @@ def test_dependabot_can_find_the_base_image():
     assert re.search(r"^FROM python:\d[^\s$]+ AS ", DOCKERFILE, re.MULTILINE)
 
 
+@pytest.mark.parametrize(
+    ("ecosystem", "manifest", "pinned"),
+    [
+        ("gomod", "go.mod", {"tests/cluster/testbed/etcd", "tests/conformance/clients/go"}),
+        ("maven", "pom.xml", set()),
+        ("npm", "package.json", set()),
+    ],
+)
+def test_dependabot_covers_every_project_that_is_not_pinned_on_purpose(ecosystem, manifest, pinned):
+    updates = yaml.safe_load((ROOT / ".github/dependabot.yml").read_text())["updates"]
+    (patterns,) = (update["directories"] for update in updates if update["package-ecosystem"] == ecosystem)
+    covered = {path for pattern in patterns for path in ROOT.glob(f".{pattern}/{manifest}")}
+    omitted = set(ROOT.glob(f"tests/**/{manifest}")) - covered
+    assert covered
+    assert {str(path.parent.relative_to(ROOT)) for path in omitted} == pinned
+
+
 def test_every_image_is_scanned_for_vulnerabilities():
     job = JOBS["nightly"]["scan"]
     assert get_inputs(job, SCAN_ACTION)
