@@ -55,8 +55,17 @@ jobs:
           version: v4.2.0
       - name: Install Java and Maven
         if: inputs.target == 'test-sdks' || inputs.target == 'test-thorough' || contains(inputs.target, 'test-privileged')
+        env:
+          MAVEN_VERSION: 3.10.3
+        # conda-forge does not provide Maven 3.10, so its older Maven is used only to download that release.
         run: |
-          micromamba create --quiet --yes --override-channels --channel conda-forge --prefix /opt/java openjdk=25 maven
+          micromamba create --quiet --yes --override-channels --channel conda-forge --prefix /opt/java \
+            openjdk=25 maven=3.9
+          micromamba run --prefix /opt/java mvn --batch-mode --quiet --strict-checksums \
+            org.apache.maven.plugins:maven-dependency-plugin:3.11.0:unpack \
+            "-Dartifact=org.apache.maven:apache-maven:$MAVEN_VERSION:tar.gz:bin" \
+            -DoutputDirectory=/opt -DmarkersDirectory=/tmp/maven-markers
+          ln --symbolic --force "/opt/apache-maven-$MAVEN_VERSION/bin/mvn" /opt/java/bin/mvn
           echo /opt/java/bin >>"$GITHUB_PATH"
       - name: Install systemd-analyze
         if: inputs.target == 'test-slow'
