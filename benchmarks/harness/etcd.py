@@ -17,7 +17,7 @@ def program() -> str:
     if found := shutil.which("etcd"):
         return found
     with contextlib.suppress(ImportError):
-        return str(Testbed().etcd())
+        return str(Testbed().chart_etcd())
     raise Skipped("etcd is not installed; run the benchmark with `make bench`, which compiles it")
 
 

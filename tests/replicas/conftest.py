@@ -4,6 +4,7 @@ import contextlib
 import os
 
 import pytest
+from tests.support.storage import chart_etcd
 from tests.support.storage.etcd_cluster import Etcd, program
 
 from fleet import EmulatedNetwork, faketime, missing_prerequisites
@@ -31,6 +32,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         faketime()
     if wanted & {"start_etcd", "etcd_program"}:
         program()
+    if any(getattr(item.module, "Members", None) is chart_etcd.Members for item in session.items):
+        chart_etcd.program()
     if "history_checker" in wanted:
         checker()
     if "load" in wanted and not missing_prerequisites():

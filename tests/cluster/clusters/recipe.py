@@ -1,8 +1,8 @@
 """Installs the programs and builds the base images that the testbed needs.
 
 Kubernetes, its etcd, CoreDNS and Helm come from conda-forge, and the container runtime comes from Debian.
-Programs that have no suitable package, such as kwok and etcd at the version that the chart installs, are
-compiled with Go when a test first needs them.
+Programs that have no suitable package, such as kwok and recent releases of etcd, are compiled with Go when a
+test first needs them.
 
 Every step works in a temporary directory and moves its result into place when it is complete, so an
 interrupted installation resumes at the step that was running. The results are kept in a directory named after
@@ -118,6 +118,11 @@ class Recipe:
         """etcd at the version that the chart installs. Kubernetes itself runs on an older, packaged etcd."""
         return self.bin / "chart-etcd"
 
+    @cached_property
+    def newest_etcd(self) -> Path:
+        """The latest release of etcd, which the tests outside the cluster use as an external etcd."""
+        return self._locate_program("newest-etcd")
+
     @property
     def traefik(self) -> Path:
         """Traefik. Its version is in its name rather than in `key`, because no cluster depends on it."""
@@ -125,10 +130,8 @@ class Recipe:
 
     @cached_property
     def cert_manager(self) -> Path:
-        """The path of the cert-manager controller, which includes a hash of its sources."""
-        sources = sorted((self.sources / "cert-manager").iterdir())
-        digest = hashlib.sha256(b"".join(path.read_bytes() for path in sources))
-        return self.bin / f"cert-manager-{digest.hexdigest()[:12]}"
+        """The cert-manager controller."""
+        return self._locate_program("cert-manager")
 
     @property
     def cert_manager_crds(self) -> Path:
@@ -166,6 +169,12 @@ class Recipe:
     def _temporary(self) -> Path:
         return self.home / "unfinished"
 
+    def _locate_program(self, module: str) -> Path:
+        """Return the path of a Go module's program. Its name includes a hash of the module's sources."""
+        sources = sorted((self.sources / module).iterdir())
+        digest = hashlib.sha256(b"".join(path.read_bytes() for path in sources))
+        return self.bin / f"{module}-{digest.hexdigest()[:12]}"
+
     # Building
 
     def build(self, level: Level, *, kwok: bool, lock: int) -> None:
@@ -184,6 +193,14 @@ class Recipe:
             ClusterError: the build failed; the message contains the end of its output.
         """
         self._make([self._go_step(self.chart_etcd, ".", module=self.sources / "etcd")], lock)
+
+    def build_newest_etcd(self, *, lock: int) -> None:
+        """Compile `newest_etcd` unless it exists. This needs neither root nor a cluster.
+
+        Raises:
+            ClusterError: the build failed; the message contains the end of its output.
+        """
+        self._make([self._go_step(self.newest_etcd, ".", module=self.sources / "newest-etcd")], lock)
 
     def install_traefik(self, *, lock: int) -> None:
         """Install `traefik` unless it exists. This needs neither root nor a cluster.

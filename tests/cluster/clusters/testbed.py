@@ -122,10 +122,17 @@ class Testbed:
         return self.run_dir / "containerd.sock"
 
     def etcd(self) -> Path:
-        """Return etcd at the version that the chart installs, and compile it on first use."""
+        """Return the latest release of etcd, and compile it on first use."""
         # Check before locking, because starting or stopping the cluster holds the lock for minutes.
-        if not self.recipe.chart_etcd.exists():
+        if not self.recipe.newest_etcd.exists():
             with self._exclusive("building etcd") as lock:
+                self.recipe.build_newest_etcd(lock=lock)
+        return self.recipe.newest_etcd
+
+    def chart_etcd(self) -> Path:
+        """Return etcd at the version that the chart installs, and compile it on first use."""
+        if not self.recipe.chart_etcd.exists():
+            with self._exclusive("building the chart's etcd") as lock:
                 self.recipe.build_chart_etcd(lock=lock)
         return self.recipe.chart_etcd
 

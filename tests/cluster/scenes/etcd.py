@@ -31,7 +31,7 @@ def load_etcd_image(cluster: Cluster, registry: str = "") -> None:
     with tempfile.TemporaryDirectory(dir=cluster.state_dir) as context:
         if isinstance(cluster, Testbed):
             # The container expects the binary to be named etcd.
-            os.link(cluster.etcd().resolve(), Path(context) / "etcd")
+            os.link(cluster.chart_etcd().resolve(), Path(context) / "etcd")
             dockerfile = "FROM scratch AS etcd\nCOPY etcd /usr/local/bin/etcd\n"
         else:
             dockerfile = f"FROM {image()} AS etcd\n"

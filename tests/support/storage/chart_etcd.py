@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import json
 import os
 import re
@@ -10,9 +11,9 @@ from pathlib import Path
 
 import aiohttp
 from tests.support.network.ports import free_port
-from tests.support.storage.etcd_cluster import program
 from tests.support.timeouts import TIMEOUT
 
+from clusters.testbed import Testbed
 from rollbook.errors import Problem
 from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
 from rollbook_registry.storage.etcd.store import EtcdStore
@@ -23,6 +24,12 @@ HOSTS = "127.0.1.{ordinal}"
 """All of 127.0.0.0/8 is loopback."""
 
 TEST_SETTINGS = {"unsafe-no-fsync": True, "heartbeat-interval": 50, "election-timeout": 500}
+
+
+@functools.cache
+def program() -> Path:
+    """Return the etcd that the chart installs. The first call may build it, which takes minutes."""
+    return Testbed().chart_etcd()
 
 
 class Members:

@@ -23,7 +23,7 @@ lazy from fleet.network import Host
 
 @functools.cache
 def program() -> Path:
-    """Return the test cluster's etcd binary. The first call may build it, which takes minutes."""
+    """Return the latest release of etcd. The first call may build it, which takes minutes."""
     return Testbed().etcd()
 
 

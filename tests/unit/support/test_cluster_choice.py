@@ -413,7 +413,7 @@ def test_recipe_key_changes_with_its_sources(tmp_path):
     assert key() != before
 
 
-def test_the_tested_etcd_has_the_version_that_the_chart_installs():
+def test_the_etcd_of_the_cluster_tests_has_the_version_that_the_chart_installs():
     chart = yaml.safe_load((SOURCES.parents[2] / "charts/rollbook/values.yaml").read_text())
     assert (
         f"go.etcd.io/etcd/server/v3 {chart['etcd']['image']['tag']}\n"
