@@ -159,7 +159,8 @@ async def test_only_dubbo_publishes_metadata_and_nothing_else(scene, is_dubbo):
         ("shop.Greeter:::provider:greeter", "dubbo"),
         ("shop.Greeter:1.0:blue:consumer:web", "dubbo"),
         ("greeter", "0123456789abcdef" * 2),
-        # dubbo-go uses a decimal revision, and can omit the application from a definition.
+        (f"greeter:{'0123456789abcdef' * 2}", "DEFAULT_GROUP"),
+        # dubbo-go 3.3.1 uses a decimal revision, and can omit the application from a definition.
         ("greeter", "5417296301"),
         ("greeter:5417296301", "DEFAULT_GROUP"),
         ("shop.Greeter:::provider", "dubbo"),

@@ -30,14 +30,16 @@ from rollbook_registry.auth.core.settings import AuthSettings
 
 __all__ = ["PROPOSE", "READ", "WRITE", "ConfigAccess"]
 
-_DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(provider|consumer)(:[^:]+)?|[^:]+:[0-9]{6,15}")
+_DUBBO_DEFINITION: Final = re.compile(
+    r"[^:]+:[^:]*:[^:]*:(provider|consumer)(:[^:]+)?|[^:]+:(?:[0-9a-f]{32}|[0-9]{6,15})"
+)
 """Matches the data ID of an interface definition, or the ``APPLICATION:REVISION`` that dubbo-go publishes.
 
 Routing rules in the same group have at most two colons, and end with the kind of the rule.
 """
 
 _DUBBO_GO_REVISION: Final = re.compile(r"[0-9]{6,15}")
-"""Matches a revision of dubbo-go, which is a sum of checksums. It is also used as a group."""
+"""Matches a revision of dubbo-go 3.3.1, which is a sum of checksums. It is also used as a group."""
 _FILE_NAME: Final = re.compile(r".*\.(ya?ml|properties|json|xml|toml|txt|conf)", re.IGNORECASE | re.DOTALL)
 _EXTENSION: Final = re.compile(r"\.[a-z][a-z0-9]*$")
 _INTERFACE_NAME: Final = re.compile(r"(?:\w+\.)*[A-Z][\w$]*")

@@ -10,7 +10,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey, make_config_key
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core import grant_evaluation, role_records
-from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
+from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess, has_dubbo_name
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
     ANONYMOUS_NACOS_CLIENT,
@@ -228,6 +228,14 @@ async def test_listener_is_not_notified_while_its_access_is_revoked(tmp_path):
         await center._record_service.write_records(readers)
         await until(lambda: reader.texts == [b"one", b"three"])
         assert anonymous.texts == []
+
+
+@pytest.mark.parametrize(
+    ("revision", "expected"),
+    [("5417296301", True), ("0123456789abcdef" * 2, True), ("abcdef", False), ("g" * 32, False)],
+)
+def test_dubbo_go_metadata_is_recognized_by_a_decimal_or_md5_revision(revision, expected):
+    assert has_dubbo_name(make_config_key(f"greeter:{revision}")) is expected
 
 
 def test_all_identities_share_one_limit_on_cached_groups(monkeypatch):
