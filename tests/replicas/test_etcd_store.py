@@ -286,7 +286,8 @@ async def test_store_reloads_all_records_after_etcd_is_restored(start_etcd, open
 
 
 async def test_store_logs_in_as_a_prefix_scoped_user_and_renews_its_token(start_etcd, open_store, tmp_path):
-    etcd = await start_etcd()
+    # On a busy machine, checking a password at the default cost takes longer than the store waits.
+    etcd = await start_etcd(flags=["--bcrypt-cost=4"])
     encode = base64.b64encode
     for path, body in (
         ("/v3/auth/user/add", {"name": "root", "password": "root"}),
