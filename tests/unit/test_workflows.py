@@ -46,8 +46,10 @@ def test_a_release_waits_for_every_test_workflow_including_its_nightly_jobs():
 
 
 def test_the_workflows_run_every_target_of_the_local_checks_and_of_test_all():
-    local = re.findall(r"^stage \S+ make (\w\S*)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
-    assert "test-cluster" in local
+    script = (ROOT / ".ci/run").read_text()
+    commands = re.findall(r"^(?:stage|start_idle_job) \S+ make (\w[\w -]*?)(?: --|$)", script, re.MULTILINE)
+    local = " ".join(commands).split()
+    assert {"lint", "docs", "test-cluster", "test-console"} <= set(local)
     platforms = JOBS["platforms"].values()
     run_by_workflows = {
         *TARGETS,

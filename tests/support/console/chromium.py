@@ -9,9 +9,12 @@ from playwright.async_api import async_playwright
 from rollbook.model import Entry
 from rollbook_registry.naming.model.leases import LeaseKind
 
-# Prevent the browser from reaching any host other than localhost.
 CHROMIUM_OPTIONS = (
     "--no-sandbox",
+    # Emulating a GPU would only waste CPU time.
+    "--disable-gpu",
+    "--disable-software-rasterizer",
+    # Prevent the browser from reaching any host other than localhost.
     "--no-proxy-server",
     "--host-resolver-rules=MAP localhost 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 )
