@@ -203,7 +203,7 @@ async def test_config_map_is_synced_to_a_file(launcher, tmp_path):
     await until(read, lambda text: text == "currency: USD\n", "the new content")
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 async def test_ready_pod_with_a_wrong_port_becomes_unhealthy(launcher, application):
     registry = await launcher.registry()
     _, create, caller = await asyncio.gather(

@@ -315,6 +315,7 @@ async def test_linger_that_exceeds_the_grace_period_keeps_the_instance_out_of_se
     assert drain.result() == "acknowledged"
 
 
+@pytest.mark.thorough
 async def test_bridge_exports_only_while_the_pod_is_ready_and_overrides_end_with_the_pod(launcher, tmp_path):
     async def get(registry, path):
         async with launcher.http.get(f"http://127.0.0.1:{registry.http_port}{path}") as response:

@@ -316,6 +316,7 @@ THOROUGH_BUILDS = frozenset(
         "go-old",
         "kitex",
         "dubbo-go",
+        "dubbo-pod",
         "spring-loaders",
         "spring-ribbon",
         "spring4",

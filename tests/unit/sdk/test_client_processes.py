@@ -52,6 +52,7 @@ def count_frames(client):
     return counted
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("keep_data", [True, pytest.param(False, marks=pytest.mark.thorough)])
 async def test_client_registers_again_after_the_registry_is_killed(tmp_path, keep_data):
     async with contextlib.AsyncExitStack() as stack:

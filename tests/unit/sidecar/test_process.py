@@ -154,6 +154,7 @@ async def test_port_conflict_exits_with_an_error_that_names_the_flag(start, abse
     assert b"Traceback" not in logged
 
 
+@pytest.mark.thorough
 async def test_registration_and_lookup_with_a_real_registry(start, get, free_port, tmp_path, eventually):
     http_port, session_port, provider, hooks, caller = (free_port() for _ in range(5))
     registry_flags = ("--data-dir", tmp_path, "--http-port", http_port, "--session-port", session_port)

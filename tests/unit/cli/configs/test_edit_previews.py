@@ -1,6 +1,7 @@
 """Edits change what Spring reads, and their previews say what else they touch."""
 
 import pytest
+from tests.support.registry.tables import for_each
 
 pytestmark = pytest.mark.slow
 
@@ -169,7 +170,7 @@ async def test_the_preview_says_when_it_cannot_read_the_keys(run):
 PROFILE = "---\nspring.config.activate.on-profile"
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("content", "command", "warning"),
     [
         ("a: 1\nb: ${a}\nc: x${b}\n", "set a.yaml a 2", "c changes too, because it refers to b"),
@@ -201,7 +202,7 @@ async def test_a_warning_does_not_reveal_a_part_of_a_password(run):
     assert "hunter2" not in result.output
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("block", "warns"),
     [
         ("port:8081", True),

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 
 import pytest
+from tests.support.registry.tables import for_each
 
 from rollbook_common.configs.secret_masking import MASK
 from rollbook_common.configs.text_diff import make_config_diff
@@ -37,7 +38,7 @@ async def run(cli, registry, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
+@for_each(
     ("command", "text", "status"),
     [
         ("config diff a.yaml", None, 1),

@@ -10,6 +10,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 from tests.support.registry.logins import CHEAP
+from tests.support.registry.tables import for_each
 
 from rollbook_cli.commands import main
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
@@ -151,7 +152,7 @@ async def test_apply_accepts_common_encodings_and_list_manifests(run, tmp_path, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
+@for_each(
     ("text", "reason"),
     [
         (DATABASE.replace("  port", "\tport"), "9: invalid YAML: found a tab character; indent with spaces"),

@@ -13,7 +13,7 @@ from rollbook.balance import eligible
 CALLERS = 5
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("hooks", "disk"),
     [pytest.param(("wait",), "kept", marks=pytest.mark.thorough), (("self", "wait"), "lost")],

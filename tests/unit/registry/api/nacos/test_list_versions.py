@@ -67,7 +67,9 @@ def choose_change(state, rng):
     )
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize(
+    "seed", [*range(5), *(pytest.param(n, marks=pytest.mark.thorough) for n in range(5, 20))]
+)
 def test_a_list_never_changes_without_its_version(seed):
     rng, state = random.Random(seed), SimulatedCatalog()
     lists, by_version = make_lists(state), {}

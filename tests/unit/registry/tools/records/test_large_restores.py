@@ -54,6 +54,7 @@ async def fill(site):
         assert (await registry.request("DELETE", "/configs/deleted"))[0] < 300
 
 
+@pytest.mark.thorough
 @alternate_stores("is_encrypted", {"plaintext": False, "encrypted": True})
 async def test_every_way_of_restoring_returns_every_record(site, tmp_path, is_encrypted):
     if is_encrypted:
