@@ -47,7 +47,7 @@ preflight:
   requireSecrets: false
 
 configs:
-  # -- Enable configurations. The registry serves them, the operator publishes ConfigMaps labeled `rollbook.io/publish`, and pods can mount configurations as files. This grants the operator read access to all ConfigMaps. Defaults to `true` if the registry stores its records on a volume or in etcd.
+  # -- Enable configurations. The registry serves them, the operator publishes ConfigMaps labeled `rollbook.io/publish`, and pods can mount configurations as files. This grants the operator read access to all ConfigMaps. Defaults to `true`, unless several replicas run without etcd.
   enabled: null
   # -- Level of access that anonymous clients have to configurations: `none` (the default), `read`, or `write`. Keep in mind that configurations often contain passwords.
   anonymousAccess: null
@@ -57,8 +57,6 @@ configs:
   maxCount: 20000
   # -- Maximum total size of all configurations, including their history. If empty, it is 512Mi, or less if the memory limits and volumes of the registry and the bundled etcd cannot hold that much. If you set a size that does not fit, the chart rejects it and lists the values to change.
   maxSize: ""
-  # -- Require a persistent volume or etcd when configurations are enabled. Disable this only in test clusters, because a new registry pod would start without configurations, and clients would then delete their copies.
-  persistenceRequired: true
 
 endpointSlices:
   # -- Maintain the EndpointSlices of Services that have no selector and are annotated with `rollbook.io/endpoints-from`. This grants the operator read access to all Services and write access to all EndpointSlices. Defaults to `false`.
@@ -191,7 +189,7 @@ registry:
     # -- Annotations to add to the registry's Service.
     annotations: {}
   persistence:
-    # -- Store the registry's snapshot, outages, and durable records (configurations, persistent instances, overrides, service settings, namespaces, and users) on a persistent volume. Without a volume, this data survives a container restart but is lost when the pod is replaced. A single replica without a volume copies its snapshot to a Secret, from which the next pod restores the ephemeral instances. To change this value later, see `docs/guides/upgrading.md`.
+    # -- Store the registry's snapshot, outages, and durable records (configurations, persistent instances, overrides, service settings, namespaces, and users) on a persistent volume. You can disable the volume only if the durable records are in etcd. A replica without a volume loads the ephemeral instances from its peers, so keep the volume if you run a single replica. To change this value later, see `docs/guides/upgrading.md`.
     enabled: true
     # -- StorageClass for the registry's volume. If empty, the default StorageClass is used.
     storageClass: ""
@@ -201,7 +199,7 @@ registry:
     size: ""
     # -- Retention policy for the PersistentVolumeClaims when the StatefulSet is deleted: `Retain` or `Delete`.
     whenDeleted: Retain
-  # -- Size limit of the `emptyDir` volume that holds the registry's data when persistence is disabled. If empty, it is 1Gi, plus three times `configs.maxSize` if configurations are enabled.
+  # -- Size limit of the `emptyDir` volume that holds a replica's snapshot and its local copy of etcd when persistence is disabled. If empty, it is 1Gi, plus three times `configs.maxSize` if configurations are enabled.
   dataSizeLimit: ""
   # -- Resource requests and limits for each registry replica. A replica uses at most one CPU core. The memory limit is enough for a registry that has reached all of its default limits at the same time; see `docs/guides/sizing.md`.
   resources:
@@ -280,8 +278,6 @@ registry:
 store:
   # -- Require etcd when the registry has more than one replica. If you disable this and `registry.nacos.auth`, replicas can run without etcd, but any write of a durable record (a persistent instance, override, service setting, namespace, or user) returns 501.
   required: true
-  # -- Name of a Secret that carries the records over to a registry that starts with an empty store. The setup Job writes the running registry's records to its key `records`. Set it for one upgrade to add or remove the registry's volume. See `docs/guides/upgrading.md`.
-  importSecret: null
   encryption:
     # -- Name of a Secret that contains the keys that encrypt durable records and backups, one per line, each as printed by `openssl rand -base64 32`. If empty, records are stored in plaintext. See `docs/guides/encryption.md`.
     existingSecret: ""

@@ -13,13 +13,8 @@ says otherwise.
 {{- if or (le (int .Values.registry.replicas) 1) .Values.etcd.enabled .Values.store.etcd.endpoints -}}true{{- end -}}
 {{- end -}}
 
-{{/* Whether the records outlive the registry's pods. */}}
-{{- define "rollbook.hasDurableStore" -}}
-{{- if or .Values.etcd.enabled .Values.store.etcd.endpoints (and .Values.registry.persistence.enabled (include "rollbook.hasStore" .)) -}}true{{- end -}}
-{{- end -}}
-
 {{- define "rollbook.configs" -}}
-{{- include "rollbook.switch" (list .Values.configs.enabled (include "rollbook.hasDurableStore" .)) -}}
+{{- include "rollbook.switch" (list .Values.configs.enabled (include "rollbook.hasStore" .)) -}}
 {{- end -}}
 
 {{/* The access of anonymous clients to configurations: none, read, or write. */}}

@@ -445,18 +445,5 @@ arguments. Each command does nothing if the records are already where they belon
 {{- $source := ternary "none" $copy (gt (int .Values.registry.replicas) 1) -}}
 {{- $moves = append $moves (dict "name" "records" "args" (concat (list "move-back" $file $source) $prefer)) -}}
 {{- end -}}
-{{- if .Values.store.importSecret -}}
-{{- $moves = append $moves (dict "name" "import" "args" (list "import" "--if-empty" "--overwrite" "--input=/etc/rollbook/import/records")) -}}
-{{- end -}}
 {{- toJson $moves -}}
-{{- end -}}
-
-{{/*
-The name of the snapshot Secret, or an empty string if the registry has a volume or several replicas. The
-upgrade that adds a volume still needs the Secret, because the new volume has no snapshot yet.
-*/}}
-{{- define "rollbook.snapshotSecret" -}}
-{{- if and (or (not .Values.registry.persistence.enabled) .Values.store.importSecret) (le (int .Values.registry.replicas) 1) -}}
-{{ include "rollbook.fullname" . }}-snapshot
-{{- end -}}
 {{- end -}}

@@ -3,9 +3,6 @@ Rejects values that pass schema validation but would produce a broken installati
 to fix the problem. The checks that need the running release are in the setup Job.
 */}}
 {{- define "rollbook.preflight" -}}
-{{- if .Values.legacyClusterNames -}}
-{{- fail "\n\nlegacyClusterNames is no longer supported. Remove it, or set it to false if you use --reuse-values. The upgrade then appends the release namespace to the names of the ClusterRoles, their bindings, and the webhook configuration. If you use Argo CD or helm template, prune the objects with the old names." -}}
-{{- end -}}
 {{- include "rollbook.preflightNumbers" . -}}
 {{- include "rollbook.preflightStore" . -}}
 {{- if and (include "rollbook.replicated" .) (le (int .Values.registry.terminationGracePeriodSeconds) (int .Values.registry.drainSeconds)) -}}
@@ -20,8 +17,8 @@ to fix the problem. The checks that need the running release are in the setup Jo
 {{- if and .Values.tls.required (not (include "rollbook.tlsSecret" .)) -}}
 {{- fail "\n\ntls.required is true, but tls.generate is false and no certificate is provided. Set tls.existingSecret or tls.certManager.issuer, or remove one of these values." -}}
 {{- end -}}
-{{- if and (include "rollbook.configs" .) .Values.configs.persistenceRequired (not (include "rollbook.hasDurableStore" .)) -}}
-{{- fail "\n\nconfigs.enabled is true, but the registry has no persistent storage. A new registry pod would start without configurations, and clients would delete their copies. Set registry.persistence.enabled=true for a single replica, or etcd.enabled=true." -}}
+{{- if and (include "rollbook.configs" .) (not (include "rollbook.hasStore" .)) -}}
+{{- fail "\n\nconfigs.enabled is true, but multiple replicas cannot store configurations without etcd. Set etcd.enabled=true or configs.enabled=false." -}}
 {{- end -}}
 {{- if and .Values.tls.certManager.issuer .Values.tls.existingSecret -}}
 {{- fail "\n\ntls.certManager.issuer and tls.existingSecret are both set. The registry's certificate can have only one source, so remove one of these values." -}}
@@ -86,9 +83,15 @@ Argument: (list "1.5Gi" units), where units maps each suffix to its multiplier.
 {{- mulf (regexFind "^[0-9.]+(e[+-]?[0-9]+)?" $text | float64) (get (last .) (regexFind "[A-Za-z]*$" $text)) -}}
 {{- end -}}
 
-{{/* Validates the etcd settings. Multiple replicas need exactly one shared store for durable records. */}}
+{{/* Validates the storage settings. A registry needs a volume or etcd, and multiple replicas share one etcd. */}}
 {{- define "rollbook.preflightStore" -}}
 {{- $etcd := .Values.store.etcd -}}
+{{- if not (or .Values.registry.persistence.enabled .Values.etcd.enabled $etcd.endpoints) -}}
+{{- fail "\n\nThe registry needs a volume or etcd, but these values configure neither. Set registry.persistence.enabled=true, set etcd.enabled=true, or list the members of an external etcd in store.etcd.endpoints. If you are upgrading a single registry that has neither, first add its volume with commit 10b323bfc, as described in CHANGELOG.md." -}}
+{{- end -}}
+{{- if .Values.store.importSecret -}}
+{{- fail "\n\nstore.importSecret is no longer supported. Remove it from your values, or add --set store.importSecret= if you use --reuse-values. If you are upgrading a single registry that has neither a volume nor etcd, first add its volume with commit 10b323bfc, as described in CHANGELOG.md." -}}
+{{- end -}}
 {{- if and .Values.etcd.enabled $etcd.endpoints -}}
 {{- fail "\n\netcd.enabled and store.etcd.endpoints are both set. To use your external etcd, set etcd.enabled=false. To use the bundled etcd, remove store.etcd.endpoints." -}}
 {{- end -}}

@@ -32,8 +32,8 @@ tls.required=false, which a running installation needs while its sidecars move t
 {{- else if has "*=*/*" (include "rollbook.namespaceRules" . | splitList ",") -}}
 {{- $problems = append $problems "Every pod could join any service. Remove the rule \"*=*/*\" from kubernetesNamespaces." -}}
 {{- end -}}
-{{- if not (include "rollbook.hasDurableStore" .) -}}
-{{- $problems = append $problems "Users and roles would be lost with the registry's pod. Set registry.persistence.enabled=true or etcd.enabled=true." -}}
+{{- if not (include "rollbook.hasStore" .) -}}
+{{- $problems = append $problems "Multiple replicas cannot store users and roles without etcd. Set etcd.enabled=true." -}}
 {{- end -}}
 {{- with $problems -}}
 {{- fail (printf "\n\nThese values are not safe for production (preflight.requireSecurity):\n\n- %s" (join "\n- " .)) -}}

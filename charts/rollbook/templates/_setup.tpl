@@ -22,7 +22,6 @@ The input of the setup Job, as JSON. `Plan` in the operator's setup/core/release
   "registry.serviceRoles" $values.registry.serviceRoles
   "registry.sharedNetworks" $values.registry.sharedNetworks
   "replacedNacosServers" $values.replacedNacosServers
-  "store.importSecret" $values.store.importSecret
   "tls.generate" $values.tls.generate
   "tls.required" $values.tls.required
 -}}
@@ -50,7 +49,6 @@ The input of the setup Job, as JSON. `Plan` in the operator's setup/core/release
   "explicit" $explicit
   "etcd_members" (ternary (int $values.etcd.replicas) 0 $values.etcd.enabled)
   "classless_claims" $claims
-  "import_secret" ($values.store.importSecret | default "")
   "tls_secret" (include "rollbook.generatedTlsSecret" .)
   "admin_secret" (include "rollbook.generatedAdminSecret" .)
   "admin_key" $values.registry.nacos.adminPassword.key

@@ -37,18 +37,13 @@ spec:
         # Moves the durable records to the store that the registry is about to use.
         - name: {{ .name }}
           {{- $args := .args }}
-          {{- $isImport := eq .name "import" }}
           {{- with $ }}
           image: {{ include "rollbook.image" (dict "root" $ "image" .Values.registry.image) }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: ["rollbook-records"]
           args: {{ toJson $args }}
-          {{- if or $store $keys $isImport }}
+          {{- if or $store $keys }}
           env:
-            {{- if $isImport }}
-            - name: ROLLBOOK_DATA_DIR
-              value: /var/lib/rollbook
-            {{- end }}
             {{- if $store }}
             {{- include "rollbook.etcdEnv" . | nindent 12 }}
             {{- end }}
@@ -63,11 +58,6 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/rollbook
-            {{- if $isImport }}
-            - name: import
-              mountPath: /etc/rollbook/import
-              readOnly: true
-            {{- end }}
             {{- if $keys }}
             {{- include "rollbook.encryptionMount" . | nindent 12 }}
             {{- end }}
@@ -174,10 +164,6 @@ spec:
               value: /var/lib/rollbook
             - name: ROLLBOOK_SAVED_SPLITS_FILE
               value: /etc/rollbook/saved-splits/splits.json
-            {{- with include "rollbook.snapshotSecret" . }}
-            - name: ROLLBOOK_SNAPSHOT_SECRET
-              value: {{ $.Release.Namespace }}/{{ . }}
-            {{- end }}
             {{- if .Values.store.etcd.moved }}
             - name: ROLLBOOK_STORE_MOVED
               value: "true"
@@ -213,15 +199,6 @@ spec:
             - name: ROLLBOOK_ETCD_MAINTENANCE
               value: "true"
             {{- end }}
-            {{- else if not .Values.registry.persistence.enabled }}
-            # This ConfigMap exists only if a later revision has moved the durable records to etcd. It keeps
-            # the registry from starting empty after a rollback to this revision.
-            - name: ROLLBOOK_RECORDS_MOVED_NOTICE
-              valueFrom:
-                configMapKeyRef:
-                  name: {{ include "rollbook.fullname" . }}-records-moved
-                  key: notice
-                  optional: true
             {{- end }}
             {{- with .Values.registry.extraEnv }}
             {{- toYaml . | nindent 12 }}
@@ -340,13 +317,6 @@ spec:
             items:
               - key: {{ .Values.registry.nacos.adminPassword.key | quote }}
                 path: password
-        {{- end }}
-        {{- with .Values.store.importSecret }}
-        # The Secret is optional, so that the pod can still restart after you have deleted it.
-        - name: import
-          secret:
-            secretName: {{ . }}
-            optional: true
         {{- end }}
         {{- if $oidc.issuer }}
         - name: oidc

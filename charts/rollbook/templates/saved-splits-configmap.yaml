@@ -1,5 +1,5 @@
-# The operator saves the traffic splits of ServicePolicies here, for a registry that starts without its records.
-# The chart omits the data so that upgrades do not overwrite it.
+# The operator saves the traffic splits of ServicePolicies here, for a registry that has lost its volume or
+# cannot reach etcd when it starts. The chart omits the data so that upgrades do not overwrite it.
 apiVersion: v1
 kind: ConfigMap
 metadata:
