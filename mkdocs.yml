@@ -104,6 +104,7 @@ nav:
   - Installation:
       - guides/install.md
       - guides/private-registry.md
+      - guides/storage-class.md
       - guides/sizing.md
       - guides/ingress.md
       - guides/service-mesh.md
