@@ -207,7 +207,6 @@ class ChartRegistry(Process):
                 **workload.environment,
                 **(store.client_environment if store else {}),
                 "ROLLBOOK_DATA_DIR": str(self.data),
-                "ROLLBOOK_SNAPSHOT_SECRET": "",  # requires a Kubernetes API server
                 "PYTHONMALLOC": "malloc",  # set by the image
             },
         )

@@ -123,9 +123,7 @@ async def test_dubbo_follows_a_split_in_both_discovery_modes(start_registry, tmp
         await wait_for_only("stable", consumers, percent=0)
 
 
-async def test_no_caller_notices_a_replacement_that_restores_the_snapshot(
-    start_registry, tmp_path, monkeypatch
-):
+async def test_no_caller_notices_a_replacement_that_restores_the_snapshot(start_registry, tmp_path):
     """The stable version never registers again, so every result comes from the restored list."""
 
     async def check_callers():
@@ -135,14 +133,12 @@ async def test_no_caller_notices_a_replacement_that_restores_the_snapshot(
         assert await spring.do("call", service="stock") == "stable"
 
     registry, pool = await start_registry()
-    await registry.stop()  # An in-process registry takes over its ports, in order to use a fake API server.
+    await registry.stop()  # An in-process registry takes over its ports.
     port, kinds = registry.http_port, ("java1", "java", "java3")
     async with (
         Backend(answer(b"stable")) as stable,
         Backend(answer(b"canary")) as canary,
-        replaceable_registry(
-            tmp_path, monkeypatch, "stock", http_port=port, grpc_port=port + GRPC_PORT_OFFSET
-        ) as pods,
+        replaceable_registry(tmp_path, "stock", http_port=port, grpc_port=port + GRPC_PORT_OFFSET) as pods,
         Applications(registry.server, tmp_path) as applications,
     ):
         pool.require("spring")

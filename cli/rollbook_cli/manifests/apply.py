@@ -20,16 +20,13 @@ from rollbook_cli.manifests.prune_inventory import PruneSet
 from rollbook_cli.manifests.schema import (
     Configuration,
     GrayRelease,
-    InstanceOverride,
     Namespace,
     Record,
-    ServicePolicy,
     make_spec,
     record_id,
 )
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.yaml_output import format_yaml
-from rollbook_cli.services.traffic_warnings import warn_of_temporary_records
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.configs.formats import select_format
 from rollbook_common.program.progress import track_progress
@@ -91,8 +88,6 @@ async def apply_manifests(
         await prune_set.check_can_prune([change.identity for change in deletions])
     _warn_of_syntax_errors(writes, wanted)
     await validate_changes(api, [*writes, *deletions], places, prints_plan=dry_run)
-    if any(_holds_back_traffic(change.new) for change in writes):
-        await warn_of_temporary_records(api, "each traffic split and override")
     if dry_run:
         click.echo(_summarize(len(wanted), len(writes) + len(deletions), "would change"))
         if not (writes or deletions or await check_override_effects(api, wanted.values())):
@@ -109,12 +104,6 @@ async def apply_manifests(
     await warn_of_all_kept_clients(api, {ConfigKey(c.namespace, c.group, c.data_id) for c in configs})
     if not await check_override_effects(api, wanted.values()):
         raise click.exceptions.Exit(exit_codes.FAILURE)
-
-
-def _holds_back_traffic(record: Record | None) -> bool:
-    if isinstance(record, ServicePolicy):
-        return record.balancing is not None and bool(record.balancing.split)
-    return isinstance(record, InstanceOverride) and (record.enabled is False or record.weight == 0)
 
 
 def _warn_of_syntax_errors(writes: Sequence[Change], wanted: dict[str, Record]) -> None:

@@ -31,12 +31,10 @@ from rollbook_cli.services.instance_selection import (
 from rollbook_cli.services.metadata_and_check_options import change_metadata, metadata_option
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.traffic_warnings import (
-    warn_before_offline,
     warn_if_still_without_traffic,
     warn_of_last_instance,
     warn_of_other_services,
     warn_of_remaining_overrides,
-    warn_of_temporary_records,
 )
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import ExplainedInstance, OverrideShown
@@ -110,7 +108,6 @@ async def disable_instance(
         keys = await _find_keys_to_override(api, service, _get_only_instance(more), absent=absent)
         await take_offline(api, service, keys)
         await warn_of_other_services(api, service, keys, offline=True)
-    await warn_of_temporary_records(api, "the override")
 
 
 @api_command("online", writes=True)
@@ -241,7 +238,7 @@ async def set_override(
 
     keys = await _find_keys_to_override(api, service, which, absent=absent)
     if enabled is False or weight == 0:
-        await warn_before_offline(api, service, keys)
+        await warn_of_last_instance(api, service, keys)
     for key in keys:
         answer = await retry_if_changed(f"the override of instance {key}", partial(read_and_write, key))
         if enabled and answer.override.enabled is False:

@@ -21,7 +21,7 @@ from rollbook_cli.connection.write_target import check_write_target
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.settings import update_settings
-from rollbook_cli.services.traffic_warnings import warn_of_split_callers, warn_of_temporary_records
+from rollbook_cli.services.traffic_warnings import warn_of_split_callers
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.nacos.split_weights import is_dubbo_provider
 from rollbook_common.program.tables import format_table, make_visible
@@ -74,8 +74,6 @@ async def split_traffic(
     if rows or any(is_dubbo_provider(instance.metadata) for instance in listed.instances):
         current, shares = _find_split(settings, listed), _divide_service(settings, listed)
         await warn_of_split_callers(api, service, current, shares, is_change=clear or bool(split))
-    if split and RESOURCE_METADATA_KEY not in settings.metadata:
-        await warn_of_temporary_records(api, "the traffic split")
 
 
 async def _release_retained_split(api: ApiClient, path: str) -> None:

@@ -30,7 +30,6 @@ from rollbook_cli.services.fetching import (
 )
 from rollbook_cli.services.instance_selection import find_current_keys
 from rollbook_cli.services.settings import fetch_settings
-from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.responses import OverrideListed
 from rollbook_common.api.split_callers import (
     IGNORES_WEIGHTS,
@@ -152,23 +151,6 @@ async def warn_of_other_services(
                 f"{found.name} {state} in {format_count(len(others), 'other service')}: {names}. To include "
                 f"all of its services, run `{shlex.join(command)}`."
             )
-
-
-async def warn_of_temporary_records(api: ApiClient, subject: str) -> None:
-    """Warn if the registry cannot keep a record. ``subject`` names it, as in ``the traffic split``."""
-    async with _optional_check(f"whether {subject} will survive a restart"):
-        view = await api.fetch_json("/cluster", ClusterView, scoped=False)
-        if view.temporary_records:
-            _warn(
-                f"the registry has no persistent volume, so {subject} will be lost when its pod is replaced, "
-                "and the affected instances will receive their full share of traffic. To prevent this, "
-                "install the chart with registry.persistence.enabled=true."
-            )
-
-
-async def warn_before_offline(api: ApiClient, service: str, keys: Collection[str]) -> None:
-    await warn_of_last_instance(api, service, keys)
-    await warn_of_temporary_records(api, "the override")
 
 
 async def warn_if_still_without_traffic(api: ApiClient, service: str, keys: Collection[str]) -> None:

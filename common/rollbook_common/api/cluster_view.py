@@ -72,8 +72,6 @@ class ClusterView(msgspec.Struct, kw_only=True):
             unused.
         etcd_space: How close etcd is to its space quota. Null if the registry does not use etcd, or if no
             member reports its status.
-        temporary_records: Whether the durable records are on an ``emptyDir`` volume, so that they are lost
-            when the registry's pod is replaced.
         encryption: The encryption of the durable records. Null if this replica has no keys file.
         certificates: The PEM certificate chain that this replica serves. Empty if TLS is disabled.
     """
@@ -92,6 +90,5 @@ class ClusterView(msgspec.Struct, kw_only=True):
     store_failure: str = ""
     store_copy_failure: str = ""
     etcd_space: EtcdSpace | None = None
-    temporary_records: bool = False
     encryption: EncryptionStatus | None = None
     certificates: list[str] = []

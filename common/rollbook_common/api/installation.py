@@ -81,8 +81,6 @@ class InstallationReport(msgspec.Struct, kw_only=True):
         max_config_bytes: The limit for that size, or 0 if configurations are disabled.
         notification_failures: Why each replica dropped its latest notification, by ordinal. A reason is empty
             if the replica did not drop it, and null if the replica did not respond.
-        snapshot_copy_failure: Why the last attempt to copy the snapshot to its Secret failed, or an empty
-            string.
         sidecars: The sidecars of each replica, by ordinal. A value is null if the replica did not respond.
     """
 
@@ -95,5 +93,4 @@ class InstallationReport(msgspec.Struct, kw_only=True):
     config_bytes: int = 0
     max_config_bytes: int = 0
     notification_failures: dict[int, str | None] = {}
-    snapshot_copy_failure: str = ""
     sidecars: dict[int, SidecarCounts | None] = {}

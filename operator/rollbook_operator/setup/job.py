@@ -11,16 +11,11 @@ from rollbook_common.kubernetes.namespace_users import NamespaceUser, list_names
 from rollbook_operator.core.certificates import issue_certificate
 from rollbook_operator.setup.core.release import Cluster, Obstacle, Plan, Registry, read_other_values
 from rollbook_operator.setup.core.report import describe_obstacles, find_obstacles
-from rollbook_operator.setup.core.storage_checks import needs_export, needs_new_stateful_set
-from rollbook_operator.setup.pod_exec import read_command_output
 
 CERTIFICATE_LIFETIME: Final = dt.timedelta(days=11 * 365)
 """Long enough that the warnings about its expiry begin only after ten years."""
 
 PASSWORD_BYTES: Final = 16
-MAX_SECRET_BYTES: Final = 1 << 20
-
-_MERGE_PATCH: Final = "application/merge-patch+json"
 
 _DEFAULT_CLASS_ANNOTATIONS: Final = (
     "storageclass.kubernetes.io/is-default-class",
@@ -51,30 +46,8 @@ class SetupJob:
                     text = "This rollback targets a revision that failed. Choose another from `helm history`."
                     obstacles = [Obstacle(text)]
                 return describe_obstacles(obstacles)
-            if needs_export(plan, cluster) and (obstacle := await self._export_records()):
-                return describe_obstacles([obstacle])
-            if needs_new_stateful_set(plan, cluster):
-                # The records are exported by now. Helm creates the new StatefulSet.
-                await self._kube.request("DELETE", f"{self._stateful_sets}/{plan.name}-registry")
         await self._generate_secrets()
         return ""
-
-    async def _export_records(self) -> Obstacle | None:
-        """Save the records at the last moment, because an earlier export would miss the writes since then."""
-        plan = self._plan
-        pod = f"{self._core}/pods/{plan.name}-registry-0"
-        records = await read_command_output(self._kube, pod, "registry", "rollbook-records", "export")
-        if len(records) > MAX_SECRET_BYTES:
-            return Obstacle(
-                "The records are larger than the 1 MiB that store.importSecret can hold. Back them up, "
-                "uninstall Rollbook, and restore them in a new installation. See "
-                "docs/guides/backup-and-restore.md."
-            )
-        data = {"records": base64.b64encode(records).decode()}
-        await self._create_secret(plan.import_secret, data)
-        path = f"{self._core}/secrets/{plan.import_secret}"
-        await self._kube.request("PATCH", path, body={"data": data}, content_type=_MERGE_PATCH)
-        return None
 
     async def _read_rollback_target(self) -> str:
         """Return the status of the revision that Helm is rolling back to, or an empty string if it is not."""
@@ -102,7 +75,6 @@ class SetupJob:
             namespace_users=users,
             running=running,
             etcd_members=etcd["spec"]["replicas"] if etcd else 0,
-            has_etcd_notice=bool(await self._find(f"{self._core}/configmaps/{plan.name}-records-moved")),
             has_snapshot_secret=bool(await self._find(f"{self._core}/secrets/{plan.name}-snapshot")),
             has_network_policy=bool(await self._find(f"{policies}/{plan.name}-registry")),
             other_values=read_other_values(
@@ -110,7 +82,6 @@ class SetupJob:
                 await self._find(f"{deployments}-operator"),
                 await self._find(f"{deployments}-webhook"),
             ),
-            has_export=bool(plan.import_secret and await self._read_secret(plan.import_secret, "records")),
             encryption_keys=keys,
             bound_claims=frozenset(
                 each["metadata"]["name"] for each in claims if each["spec"].get("volumeName")

@@ -51,7 +51,6 @@ from rollbook_registry.transport.metrics import TransportMetrics
 from rollbook_registry.transport.tls import ServerCertificateFiles
 lazy from rollbook_registry.backups.monitor import BackupMonitor, RemoteBackupMonitor
 lazy from rollbook_registry.backups.schedule import BackupSchedule
-lazy from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
 lazy from rollbook_registry.notifications.sender import Notifier
 
 
@@ -179,7 +178,6 @@ class RegistryComponents:
         self.outage_file = OutageFile(
             settings.data_dir, self.registry.outages, timeout=settings.store_timeout
         )
-        self.snapshot_copy: SnapshotCopy | None = None
         self.reserved_time = ReservedTimeRange(settings.data_dir)
         self.prober = Prober(
             settings.check_address_filter,

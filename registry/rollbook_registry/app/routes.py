@@ -86,7 +86,6 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
             fetch_backups=parts.backups.fetch_status if parts.backups is not None else None,
             max_config_bytes=parts.settings.max_config_bytes,
             replication=replication,
-            snapshot_copy=parts.snapshot_copy,
             count_sidecars=parts.sessions.count_sidecars,
             get_notification_failure=parts.get_notification_failure
             if parts.settings.notify_url_file
@@ -121,7 +120,6 @@ def add_console(
             settings=parts.settings,
             metrics=parts.api.metrics,
             service_access=parts.service_access,
-            has_temporary_records=parts.api.has_temporary_records,
             dashboard_links=parts.settings.dashboard_links,
             replication=replication,
             store=parts.record_store,

@@ -50,7 +50,6 @@ lazy from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscrib
 lazy from rollbook_registry.api.rebalancing import Rebalancer
 lazy from rollbook_registry.app import replication_setup
 lazy from rollbook_registry.auth.api_server_client import ApiServerClient
-lazy from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
 lazy from rollbook_registry.notifications.sender import Notifier
 lazy from rollbook_registry.replication.peer_connections import PeerConnections
 lazy from rollbook_registry.replication.replicator import Replication
@@ -122,10 +121,6 @@ class RegistryServer(RegistryComponents):
         )
         registry.metrics.snapshot_time.set_function(lambda: self.snapshots.saved_at or 0.0)
         registry.metrics.snapshot_size.set_function(lambda: self.snapshots.size)
-        # Only a standalone registry uses the copy. Replicas would overwrite each other's copies, and they can
-        # load the instances from their peers instead.
-        if settings.snapshot_secret and len(settings.peer_addresses) <= 1:
-            self.snapshot_copy = SnapshotCopy(registry, settings.snapshot_secret)
 
     async def __aenter__(self) -> Self:
         try:
@@ -146,7 +141,7 @@ class RegistryServer(RegistryComponents):
             open_authenticator(settings, settings.data_dir, self.logins, self._kube_api)
         )
         self._stack.enter_context(lock_directory(settings.data_dir))
-        saved = await self.snapshots.load_state(self.snapshot_copy.load_copy if self.snapshot_copy else None)
+        saved = await self.snapshots.load_state()
         self._stack.push_async_callback(self.snapshots.close)
         ref_times = await self._load_ref_times()
 
@@ -163,8 +158,6 @@ class RegistryServer(RegistryComponents):
         self.instance_checks.start(self.checker)
         await self._track_outages()
         self._start_background_tasks()
-        if self.snapshot_copy is not None:
-            await self._stack.enter_async_context(self.snapshot_copy.keep_saving())
         self._stack.push_async_callback(lambda: self.reserved_time.close(ref_times.highest_time))
         if settings.serves_nacos_http or settings.serves_nacos_grpc:
             self._start_task(self.reserved_time.keep_time_reserved(highest_time), "reserved time")

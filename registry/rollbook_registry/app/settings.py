@@ -5,7 +5,6 @@ and the console, and derives the values that depend on several layers.
 """
 
 import dataclasses
-import re
 
 from rollbook.errors import bad_value
 from rollbook_common.net.address_filter import AddressFilter
@@ -57,8 +56,6 @@ class RegistrySettings(DiscoverySettings, ApiSettings, StorageSettings, BackupSe
         super().__post_init__()
         _ = self.check_address_filter  # raises an error if a network is invalid
         parse_dashboard_links(self.dashboard_links, "--dashboard-links")
-        if self.snapshot_secret and not re.fullmatch(r"[a-z0-9-]+/[a-z0-9][a-z0-9.-]*", self.snapshot_secret):
-            raise bad_value("--snapshot-secret", self.snapshot_secret, "a Secret in the form NAMESPACE/NAME")
         if self.auth == "auto" and not self.needs_identity and not self.is_loopback_only:
             raise bad_value(
                 "--host",

@@ -1,21 +1,17 @@
 """A minimal Kubernetes API client.
 
-The registry only verifies tokens and pod addresses and maintains one Secret, which does not justify a
-dependency on the ``kubernetes`` package. That package alone needs more memory than a registry with 10,000
-instances.
+The registry only verifies tokens and pod addresses, which does not justify a dependency on the ``kubernetes``
+package. That package alone needs more memory than a registry with 10,000 instances.
 """
 
-import io
 import json
 import os
 import ssl
 from collections.abc import Mapping
-from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Self
 
 import aiohttp
-import msgspec
 
 from rollbook import __version__
 from rollbook.model.identifiers import format_url_host
@@ -25,10 +21,6 @@ from rollbook_common.kubernetes.service_account import SERVICE_ACCOUNT_DIR, Toke
 
 class ApiServerError(Exception):
     """An error response from the API server. The message includes the reason, such as ``Forbidden``."""
-
-    def __init__(self, status: int, detail: str) -> None:
-        super().__init__(f"{status} {detail}")
-        self.is_temporary = status >= HTTPStatus.TOO_MANY_REQUESTS
 
 
 class ApiServerClient:
@@ -88,14 +80,6 @@ class ApiServerClient:
             timeout=aiohttp.ClientTimeout(total=timeout),
         )
 
-    async def patch(self, path: str, body: Mapping[str, Any]) -> None:
-        """Apply a JSON merge patch. Bytes are encoded as Base64, which the data of a Secret requires."""
-        headers = {
-            "Accept": "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1",
-            "Content-Type": "application/merge-patch+json",
-        }
-        await self._request("PATCH", path, headers=headers, data=io.BytesIO(msgspec.json.encode(body)))
-
     async def _request(self, method: str, path: str, *, headers: Mapping[str, str], **options: Any) -> Any:
         if self._http is None:
             raise RuntimeError("use ApiServerClient as an async context manager")
@@ -112,4 +96,4 @@ class ApiServerClient:
             detail = f"{status.get('reason', '')}: {status.get('message', '')}"
         except ValueError, AttributeError:
             detail = f"{response.reason}: {text[:200]}"
-        raise ApiServerError(response.status, detail)
+        raise ApiServerError(f"{response.status} {detail}")

@@ -82,7 +82,6 @@ class Console:
             login_kinds=sessions.login_kinds,
             has_configs=context.configs.enabled,
             store=context.store,
-            has_temporary_records=context.has_temporary_records,
             version=__version__,
             can=Abilities(self._access, registry.catalog),
             dashboard_links=parse_dashboard_links(context.dashboard_links, "--dashboard-links"),

@@ -51,7 +51,7 @@ class DiscoveryMetrics:
         )
         self.snapshots = registry.add_counter(
             "rollbook_snapshots_total",
-            "Number of snapshot loads, snapshot saves, copies to the Secret, and journal errors, by outcome",
+            "Number of snapshot loads, snapshot saves, and journal errors, by outcome",
             "outcome",
         )
         self.snapshot_time = Gauge(

@@ -209,11 +209,6 @@ class DiscoverySettings(SettingsGroup):
         "registrations made after the last snapshot. Small snapshots are saved more often: the registry "
         "waits 50 times as long as the last snapshot took, but at least 1s.",
     )
-    snapshot_secret: str = setting(
-        "",
-        "An existing Kubernetes Secret, as NAMESPACE/NAME, in which a single registry keeps a copy of its "
-        "snapshot. The registry loads a recent copy if its data directory has no usable snapshot.",
-    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

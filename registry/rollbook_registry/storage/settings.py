@@ -35,12 +35,6 @@ class StorageSettings(SettingsGroup):
         "records.",
         danger="Records and backups cannot be recovered without their key.",
     )
-    records_moved_notice: str = setting(
-        "",
-        "If set, a registry without --etcd-endpoints refuses to start and logs this text. The Helm chart "
-        "sets it for a registry that has no persistent volume and whose durable records are in etcd.",
-        hidden=True,
-    )
     store_moved: bool = setting(
         default=False,
         help="Whether the store is being replaced on purpose, so that the registry serves it even if it "

@@ -41,8 +41,6 @@ GUIDE: Final = "docs/guides/change-topology.md"
 
 def check_start_without_etcd(settings: StorageSettings) -> None:
     """Raise `StoreOpenError` if the records are known to be in etcd."""
-    if settings.records_moved_notice:
-        raise StoreOpenError(StoreOutcome.REFUSED, settings.records_moved_notice)
     file = settings.data_dir / RECORDS_FILE
     place = find_other_place(file)
     if place:

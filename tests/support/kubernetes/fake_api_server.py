@@ -63,7 +63,6 @@ class FakeKube:
         self.silent = []
         self.requests = []
         self.failures = {}
-        self.exec_messages = []
         self.forbidden = set()
         self.refusal = 403
         self.custom = FakeCustomResources()
@@ -195,13 +194,6 @@ class FakeKube:
         if path in self.forbidden:
             self.requests.append(("REFUSED", path, body))
             return self._status(self.refusal, "Refused", path)
-        if path.endswith("/exec"):
-            stream = web.WebSocketResponse(protocols=["v4.channel.k8s.io"])
-            await stream.prepare(request)
-            for message in self.exec_messages:
-                await stream.send_bytes(message)
-            await stream.close()
-            return stream
         if request.query.get("watch") == "true":
             self.requests.append(("WATCH", path, body))
             return await (self.custom.watch(request) if self.custom.handles(path) else self._watch(request))

@@ -12,8 +12,8 @@ SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 VALUES = yaml.safe_load((CHART / "values.yaml").read_text())
 
 # `enabled` exists for charts that include this one conditionally; `global` is shared with them.
-# `--reuse-values` passes `legacyClusterNames`, which the previous release sets to false.
-NOT_A_VALUE = {("enabled",), ("legacyClusterNames",)}
+# `--reuse-values` passes the other two keys from the previous release's defaults.
+NOT_A_VALUE = {("enabled",), ("configs", "persistenceRequired"), ("store", "importSecret")}
 OPEN = {("global",)}
 
 

@@ -23,7 +23,7 @@ _EFFECTS_OF_DISABLING: Final = {
     "registry.nacos.auth": "Nacos clients would no longer have to log in",
     "registry.serviceRoles": "roles would no longer restrict access to services",
     "registry.sharedNetworks": "private instances would receive everyone's calls",
-    "configs.enabled": "a registry without a volume would stop serving configurations",
+    "configs.enabled": "replicas without etcd would stop serving configurations",
     "configs.anonymousAccess": "anonymous clients would lose their access to configurations",
     "configs.rejectBroken": "broken configurations would be accepted",
     "tls.required": "plaintext connections would be accepted",

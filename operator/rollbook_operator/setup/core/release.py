@@ -70,6 +70,11 @@ class Registry:
         }
 
     @property
+    def has_temporary_records(self) -> bool:
+        """Whether the only copy of the records is in the pod, which the previous release's chart allows."""
+        return self.replicas == 1 and not self.has_volume and not self.uses_etcd
+
+    @property
     def uses_etcd(self) -> bool:
         return "ROLLBOOK_ETCD_ENDPOINTS" in self.env
 
@@ -141,7 +146,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     explicit: frozenset[str]
     etcd_members: int
     classless_claims: dict[str, str]
-    import_secret: str
     tls_secret: str
     admin_secret: str
     admin_key: str
@@ -150,6 +154,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def wanted(self) -> Registry:
         return Registry(self.stateful_set)
+
+    @property
+    def first_claim(self) -> str:
+        """The name of the first registry replica's PersistentVolumeClaim."""
+        return f"data-{self.name}-registry-0"
 
     @property
     def kubectl(self) -> str:
@@ -162,11 +171,9 @@ class Cluster:
 
     Attributes:
         running: The registry, or ``None`` if its StatefulSet does not exist.
-        has_etcd_notice: Whether a revision without a volume has moved the records to etcd.
-        has_snapshot_secret: Whether the release has a single registry without a volume, or had one until its
-            StatefulSet was deleted.
+        has_snapshot_secret: Whether the Secret exists that the previous release creates for a single registry
+            without a volume. It identifies such a registry even after its StatefulSet has been deleted.
         other_values: The result of `read_other_values`.
-        has_export: Whether `store.importSecret` names a Secret that contains records.
         encryption_keys: The keys file of the running registry, if any.
         can_bind_classless_claims: Whether a claim that names no StorageClass would get a volume.
         namespace_users: The objects that use Rollbook. They are listed only if the namespace rules change.
@@ -174,11 +181,9 @@ class Cluster:
 
     running: Registry | None = None
     etcd_members: int = 0
-    has_etcd_notice: bool = False
     has_snapshot_secret: bool = False
     has_network_policy: bool = False
     other_values: Mapping[str, object] = dataclasses.field(default_factory=dict)
-    has_export: bool = False
     encryption_keys: bytes = b""
     bound_claims: frozenset[str] = frozenset()
     can_bind_classless_claims: bool = True

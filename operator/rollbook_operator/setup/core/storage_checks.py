@@ -11,29 +11,18 @@ _TOPOLOGY_GUIDE: Final = "docs/guides/change-topology.md"
 
 def check_storage(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
     yield from _check_storage_class(plan, cluster)
-    yield from _check_volume(plan, cluster)
+    if obstacle := _find_temporary_records(plan, cluster):
+        # No values would make this upgrade safe, so the advice of the other checks would be misleading.
+        yield obstacle
+        return
     if cluster.running is not None:
+        yield from _check_volume(plan, cluster, cluster.running)
         yield from _check_claim_template(plan, cluster.running)
         yield from _check_scaling(plan, cluster.running)
     # These checks overlap, and the first obstacle has the most specific advice.
     for obstacle in _check_etcd(plan, cluster):
         yield obstacle
         break
-
-
-def needs_new_stateful_set(plan: Plan, cluster: Cluster) -> bool:
-    """Return whether the registry gains or loses its volume, which Kubernetes cannot change in place."""
-    return cluster.running is not None and cluster.running.has_volume != plan.wanted.has_volume
-
-
-def needs_export(plan: Plan, cluster: Cluster) -> bool:
-    """Return whether to save the records in `store.importSecret`, because the new pod starts without them."""
-    running, wanted = cluster.running, plan.wanted
-    if not (plan.import_secret and running and running.is_ready):
-        return False
-    return not (running.has_volume and wanted.has_volume) and not (
-        running.uses_etcd and wanted.configured_etcd
-    )
 
 
 def _check_storage_class(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
@@ -45,54 +34,70 @@ def _check_storage_class(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
         )
 
 
-def _check_volume(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
-    running, wanted = cluster.running, plan.wanted
-    secret = plan.import_secret or f"{plan.name}-records"
-    create_secret = f"{plan.kubectl} create secret generic {secret} --from-file=records"
+def _find_temporary_records(plan: Plan, cluster: Cluster) -> Obstacle | None:
+    """Stop the upgrade of a registry whose records are not yet on a volume or in etcd.
+
+    The previous release can run a single registry that has neither, and only its chart can transfer the
+    records of that registry to a volume.
+    """
+    running = cluster.running
     if running is None:
-        was_deleted = cluster.has_snapshot_secret and wanted.has_volume and not wanted.configured_etcd
-        accepts_loss = "store.importSecret" in plan.explicit and not plan.import_secret
-        if was_deleted and not (cluster.has_export or accepts_loss):
-            yield Obstacle(
-                "The registry's StatefulSet was deleted, and the new volume would start without its records. "
-                f"Store your export in a Secret, and upgrade with store.importSecret={secret}. To "
-                f"start without the records, set store.importSecret=''.\n\n  {create_secret}"
+        has_durable_store = plan.first_claim in cluster.bound_claims or cluster.etcd_members > 0
+        if cluster.has_snapshot_secret and not has_durable_store:
+            return Obstacle(
+                "The registry's StatefulSet was deleted while it had no volume, so the new registry may "
+                "start without its records. If the records are in etcd, or if you have an export to import "
+                "afterward or do not need them, delete this Secret and upgrade again:\n\n"
+                f"  {plan.kubectl} delete secret {plan.name}-snapshot"
             )
-        return
-    if not needs_new_stateful_set(plan, cluster):
+    elif running.has_temporary_records:
+        return Obstacle(
+            "The running registry has neither a volume nor etcd, so this upgrade would lose its records. "
+            "First add its volume with commit 10b323bfc, as described in CHANGELOG.md, and then upgrade "
+            "again."
+        )
+    elif running.find_secret("import") and not running.is_ready:
+        return Obstacle(
+            "The registry may still be importing its records, and this upgrade would cancel the import. "
+            "Check its progress, and upgrade again once the registry is ready:\n\n"
+            f"  {plan.kubectl} logs {plan.name}-registry-0 -c import"
+        )
+    return None
+
+
+def _check_volume(plan: Plan, cluster: Cluster, running: Registry) -> Iterator[Obstacle]:
+    """Explain how to add or remove the registry's volume, which Kubernetes cannot do in place."""
+    wanted = plan.wanted
+    if running.has_volume == wanted.has_volume:
         return
 
-    keep = {"registry.persistence.enabled": running.has_volume}
-    old_claim = f"data-{plan.name}-registry-0"
     change = "removes the registry's volume" if running.has_volume else "adds a volume to the registry"
-    if wanted.has_volume and old_claim in cluster.bound_claims:
+    # Replicas without etcd store no records, and the chart does not let them stay without volumes.
+    has_store = running.has_volume or running.uses_etcd
+    keep = {"registry.persistence.enabled": running.has_volume} if has_store else {}
+    if wanted.has_volume and plan.first_claim in cluster.bound_claims:
         yield Obstacle(
-            f"This upgrade {change}, but the claim {old_claim} still exists, and its outdated records would "
-            f"be used. Delete the old claims:\n\n  {plan.kubectl} delete pvc -l "
+            f"This upgrade {change}, but the claim {plan.first_claim} still exists, and its outdated records "
+            f"would be used. Delete the old claims:\n\n  {plan.kubectl} delete pvc -l "
             f"app.kubernetes.io/instance={plan.release},app.kubernetes.io/component=registry",
             keep,
         )
-    elif running.uses_etcd and wanted.configured_etcd:
+    elif has_store and not (running.uses_etcd and wanted.configured_etcd):
         yield Obstacle(
-            f"This upgrade {change} (registry.persistence.enabled), which Kubernetes cannot do in place. The "
-            "durable records are safe in etcd. To make this change, first resolve any other problem in this "
-            "list, because it cannot be checked afterward. Then delete the StatefulSet and upgrade again. "
-            "Sidecars serve cached data while the registry is down.\n\n"
-            f"  {plan.kubectl} delete statefulset {plan.name}-registry",
+            f"This upgrade {change} (registry.persistence.enabled) and also changes its store, so the new "
+            "registry would start without its records. Make these changes in separate upgrades, and change "
+            "the volume while the records are in etcd. See docs/guides/upgrading.md.",
             keep,
         )
-    elif not plan.import_secret:
+    else:
+        records = "The durable records are safe in etcd" if has_store else "The replicas store no records"
         yield Obstacle(
-            f"This upgrade {change} (registry.persistence.enabled), and the new registry would start without "
-            f"its records. To carry them over, upgrade once with --set store.importSecret={secret}, which "
-            "names a Secret to hold them. With registry.persistence.enabled=false, the registry loses its "
-            "records at every upgrade that does not set this value.",
-            keep if running.has_volume else {},
-        )
-    elif not (running.is_ready or cluster.has_export):
-        yield Obstacle(
-            "The registry is not ready, so its records cannot be exported. Wait until it is ready, or store "
-            f"a backup in the Secret yourself:\n\n  {create_secret}"
+            f"This upgrade {change} (registry.persistence.enabled), which Kubernetes cannot do in place. "
+            f"{records}. To make this change, first resolve any other problem in this list, because it "
+            "cannot be checked afterward. Then delete the StatefulSet and upgrade again. Sidecars serve "
+            "cached data while the registry is down.\n\n"
+            f"  {plan.kubectl} delete statefulset {plan.name}-registry",
+            keep,
         )
 
 
@@ -126,10 +131,9 @@ def _check_scaling(plan: Plan, running: Registry) -> Iterator[Obstacle]:
     if current != 1 or wanted == 1:
         return
     if "peers" not in running.flags:
-        warning = " It has no volume, so set store.importSecret in the first step to keep its records."
         yield Obstacle(
             "The running registry does not have replication enabled, so new replicas would start without its "
-            f"data. Scale up in two steps: {in_two_steps}{'' if running.has_volume else warning}"
+            f"data. Scale up in two steps: {in_two_steps}"
         )
     elif running.moves_back and plan.wanted.configured_etcd:
         yield Obstacle(
@@ -167,26 +171,24 @@ def _check_etcd(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
 
 
 def _keep_store(plan: Plan, cluster: Cluster) -> dict[str, object]:
-    """Return the values that keep the bundled etcd. An external etcd has settings that cannot all be read."""
+    """Return the chart values that keep the bundled etcd, if this upgrade would remove it.
+
+    No values are suggested for an external etcd. The Job cannot reconstruct all of its settings from the
+    running release, and an incomplete set would not work.
+    """
     if cluster.etcd_members and not plan.wanted.configured_etcd:
         return {"etcd.enabled": True, "etcd.replicas": cluster.etcd_members}
     return {}
 
 
 def _check_leaving_etcd(plan: Plan, cluster: Cluster, running: Registry) -> Iterator[Obstacle]:
-    if cluster.has_etcd_notice and not (running.uses_etcd or running.has_volume):
-        yield Obstacle(
-            "The durable records are stored in etcd, but the release was rolled back to a revision without "
-            "it. Upgrade with your etcd settings and registry.replicas=1, or roll back to the last revision "
-            "that used etcd. To start without the records, set store.etcd.moved=true for this upgrade."
-        )
     if running.moves_back and not (running.is_rolled_out and running.is_ready):
         yield Obstacle(
             "The durable records have not been moved back to SQLite yet, so etcd is still needed. Check the "
             "progress of the move, and upgrade again once the registry is ready:\n\n"
             f"  {plan.kubectl} logs {plan.name}-registry-0 -c records"
         )
-    if running.uses_etcd and running.has_volume and plan.wanted.has_volume:
+    if running.uses_etcd and running.has_volume:
         yield Obstacle(
             "The durable records are stored in etcd, but these values configure no etcd. Move the records "
             "back to SQLite first: upgrade with your etcd settings plus --set "

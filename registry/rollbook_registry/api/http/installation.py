@@ -25,7 +25,6 @@ from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collec
 from rollbook_registry.storage.encrypted_store import EncryptedStore
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.unfinished_imports import UnfinishedImports
-lazy from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
 lazy from rollbook_registry.replication.replicator import Replication
 
 MAX_DAMAGED_NAMES: Final = 10
@@ -44,14 +43,12 @@ class InstallationApi:
         fetch_backups: Callable[[], Awaitable[BackupStatus]] | None,
         max_config_bytes: int,
         replication: Replication | None,
-        snapshot_copy: SnapshotCopy | None,
         count_sidecars: Callable[[], SidecarCounts],
         get_notification_failure: Callable[[], str] | None,
     ) -> None:
         self._max_config_bytes = max_config_bytes if configs.enabled else 0
         self._replication = replication
         self._get_notification_failure = get_notification_failure
-        self._snapshot_copy = snapshot_copy
         self._count_sidecars = count_sidecars
         self._imports = imports
         self._fetch_backups = fetch_backups
@@ -90,7 +87,6 @@ class InstallationApi:
             backups=await self._fetch_backups() if self._fetch_backups is not None else None,
             config_bytes=self._catalog.measure_used_bytes(),
             max_config_bytes=self._max_config_bytes,
-            snapshot_copy_failure=self._snapshot_copy.failure if self._snapshot_copy else "",
             notification_failures=await self._collect_notification_failures(is_privileged=is_privileged),
             sidecars=await collect_reports(
                 self._replication,

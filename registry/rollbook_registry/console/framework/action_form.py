@@ -70,8 +70,6 @@ class Action:
         instances: The instances to list on the form, if the action changes several.
         namespaces: The affected namespaces, if the path does not name one.
         check_new: Raises a `Problem` if the name in a form that creates a record is already taken.
-        holds_back_traffic: Whether the record can keep traffic away from instances. If so, the form warns
-            when the registry has no persistent volume.
     """
 
     title: str
@@ -89,7 +87,6 @@ class Action:
     instances: Sequence[EntryRef] = ()
     namespaces: Sequence[str] = ()
     is_destructive: bool = False
-    holds_back_traffic: bool = False
     check_new: Callable[[FormValues], None] = lambda _: None
 
 

@@ -96,7 +96,6 @@ class InstanceActions:
                 service=service.name,
             ),
             button=gettext("Take offline"),
-            holds_back_traffic=True,
             fields=(_make_reason_field(state.reason),),
             version=compute_version(state),
             make_call=make_call,
@@ -200,7 +199,6 @@ class InstanceActions:
             button=gettext("Take offline") if offline else gettext("Bring online"),
             instances=refs,
             version=compute_version([(each, self._get_offline_state(each)) for each in refs]),
-            holds_back_traffic=offline,
             fields=(_make_reason_field(),) if offline else (),
             make_call=make_calls,
             check_permission=check_permission,
@@ -251,7 +249,6 @@ class InstanceActions:
                 service=service.name,
             ),
             button=gettext("Save override"),
-            holds_back_traffic=True,
             fields=(weight, metadata, _make_reason_field(override.reason)),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_override(

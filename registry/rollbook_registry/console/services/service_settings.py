@@ -308,7 +308,6 @@ class SettingsActions:
                 )
             ),
             button=gettext("Save split"),
-            holds_back_traffic=RESOURCE_METADATA_KEY not in settings.metadata,
             fields=(dataclasses.replace(_make_split_field(), rows=rows),),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),

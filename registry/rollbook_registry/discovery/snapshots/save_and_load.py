@@ -11,7 +11,7 @@ Disk errors are logged and counted, and the save is retried.
 
 import asyncio
 import functools
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from enum import StrEnum
 from pathlib import Path
@@ -153,13 +153,8 @@ class SnapshotManager:
         self.saved_at: float | None = None
         self.size = 0
 
-    async def load_state(
-        self, load_copy: Callable[[], Awaitable[DecodedSnapshot | None]] | None = None
-    ) -> LoadedState:
-        """Load the saved state and start a new journal. Call this once, before any other method.
-
-        ``load_copy`` is called if the directory has no usable snapshot.
-        """
+    async def load_state(self) -> LoadedState:
+        """Load the saved state and start a new journal. Call this once, before any other method."""
         self._loop = asyncio.get_running_loop()
         self._journal_thread.start()
         loaded = await self._run_in_disk_thread(lambda: self._disk.load_files(self._wall()))
@@ -168,12 +163,6 @@ class SnapshotManager:
             log.warning(problem.event.value, file=problem.file, reason=problem.reason, detail=problem.detail)
         self._begin_journal(loaded.next_generation)
         state = loaded.state
-        if state.header is None and load_copy is not None and (copy := await load_copy()) is not None:
-            removals = state.removals
-            removals.add_terminating_pods(copy.pods, age=self._wall() - copy.header.saved)
-            writes = removals.restore_whole_leases(copy.leases)
-            state = LoadedState(writes, removals.terminating_pods, copy.header, removals)
-            self._changed = True
         header = state.header
         self._count_event(SnapshotEvent.LOADED if header else SnapshotEvent.NO_SNAPSHOT)
         if header:

@@ -40,7 +40,7 @@ from rollbook_registry.storage.wrong_store_guard import find_other_place
 from rollbook_registry.tools.records.accept_store import accept_store
 from rollbook_registry.tools.records.exporter import Exporter
 from rollbook_registry.tools.records.file_owner import keep_service_owner
-from rollbook_registry.tools.records.importer import Importer, is_filled, open_input
+from rollbook_registry.tools.records.importer import Importer, open_input
 from rollbook_registry.tools.records.move import Mover, check_copy_complete
 from rollbook_registry.tools.records.move_plan import Side
 from rollbook_registry.tools.records.password_reset import replace_password
@@ -90,7 +90,7 @@ def _make_option(item: SettingDefinition, **overrides: Any) -> Callable[..., Any
 
 def _add_store_options(function: Callable[..., Any]) -> Callable[..., Any]:
     for item in reversed(list_settings(StorageSettings)):
-        if item.field not in {"records_moved_notice", "store_moved"}:
+        if item.field != "store_moved":
             function = _make_option(item)(function)
     add_config = foreign_config_option(
         [*list_settings(StorageSettings), *_BACKUP_SETTINGS.values()],
@@ -259,9 +259,6 @@ def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) ->
     "--dry-run", is_flag=True, help="Validate the input and print the planned changes without applying them."
 )
 @click.option(
-    "--if-empty", is_flag=True, help="Do nothing if PLACE contains records, unless an import is unfinished."
-)
-@click.option(
     "--keep-unreadable",
     is_flag=True,
     help=(
@@ -276,7 +273,7 @@ def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) ->
     "the wrong store.",
 )
 @_add_store_options
-def import_(place: str, *, source: Path | None, dry_run: bool, if_empty: bool, **values: Any) -> None:
+def import_(place: str, *, source: Path | None, dry_run: bool, **values: Any) -> None:
     """Import records from standard input or a file into PLACE.
 
     The whole input is validated before anything is written. By default, the import fails without making
@@ -290,11 +287,8 @@ def import_(place: str, *, source: Path | None, dry_run: bool, if_empty: bool, *
     options = {name: values.pop(name) for name in ("overwrite", "replace", "keep_unreadable", "force")}
 
     options["is_restore"] = source is not None and (source.is_dir() or is_backup_name(source.name))
-    has_input = source is None or str(source) == "-" or source.exists()
 
     async def work(settings: StorageSettings) -> str:
-        if if_empty and await is_filled(place, settings, has_input=has_input):
-            return "nothing was imported, because the store already contains records"
         with open_input(source, _report) as stream:
             return await Importer(place, settings, report=_report, **options).run(stream, dry_run=dry_run)
 

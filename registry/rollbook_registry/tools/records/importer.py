@@ -95,19 +95,6 @@ def open_input(
         ) from None
 
 
-async def is_filled(place: str, settings: StorageSettings, *, has_input: bool) -> bool:
-    """Return whether a store contains records and has no unfinished import.
-
-    Importing an empty export leaves an empty database. If the input has since been deleted, that import
-    counts as complete.
-    """
-    if find_missing_file(place, settings) is not None:
-        return False
-    async with open_records(place, settings, force=True) as opened:
-        is_consumed = not has_input and resolve_place(place, settings) != ETCD_PLACE
-        return bool(opened.digests or is_consumed) and not any(map(is_import_marker, opened.digests))
-
-
 @dataclasses.dataclass
 class Importer:
     """Performs one import. The attributes correspond to the command's options."""

@@ -107,6 +107,11 @@ async def test_each_gap_is_reported_on_its_own(check_production, changes, gaps):
     assert await check_production(**changes) == (1, {f"security ({gap})": "open" for gap in gaps})
 
 
+async def test_records_on_an_empty_dir_are_reported(check_production, monkeypatch):
+    monkeypatch.setattr("rollbook_registry.app.components.is_on_empty_dir", lambda _: True)
+    assert await check_production() == (1, {"security (durable storage)": "open"})
+
+
 async def test_a_missing_replica_is_reported(tmp_path):
     async with replicas(tmp_path) as cluster:
         first, _, last = await cluster.ready()

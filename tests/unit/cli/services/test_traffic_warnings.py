@@ -4,7 +4,6 @@ import functools
 import json
 
 import pytest
-from tests.support.console.html_client import visitor
 from tests.support.nacos.grpc_client import connected
 from tests.support.network.ports import free_port
 from tests.support.registry.replicas import replicas
@@ -15,21 +14,12 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.identifiers import make_service_key
 from rollbook_registry.api.http.services import diagnostics
-from rollbook_registry.app import components
 
 pytestmark = pytest.mark.slow
 
 ORDERS = make_service_key("orders")
 PAGE = "/console/services/public/DEFAULT_GROUP/orders"
 HOLD_CANARY = ("split", "orders", "version=v2", "0%")
-NO_VOLUME = "has no persistent volume"
-POLICY = json.dumps(
-    {
-        "apiVersion": "rollbook.io/v1alpha1",
-        "kind": "ServicePolicy",
-        "spec": {"service": "orders", "balancing": {"split": [{"selector": "version=v3", "percent": 0}]}},
-    }
-)
 
 
 async def prepare(cli, registry):
@@ -160,27 +150,3 @@ async def test_offline_warns_when_the_canary_takes_over(rollbook, percent):
     assert (await rollbook("offline", "orders", "10.0.0.1:1")).stderr == ""
     warning = (await rollbook("offline", "orders", "10.0.0.1:2")).stderr
     assert f"version=v2 will receive 100% of the requests to service orders instead of {percent}" in warning
-
-
-@pytest.mark.parametrize("is_temporary", [False, True])
-async def test_registry_without_a_volume_causes_warnings(cli, start, monkeypatch, is_temporary):
-    monkeypatch.setattr(components, "is_on_empty_dir", lambda _: is_temporary)
-    registry = await start()
-    rollbook = await prepare(cli, registry)
-    async with visitor(registry) as browser:
-        for path in (
-            "settings/split",
-            *(f"instances/10.0.0.1:1:DEFAULT/{name}" for name in ("offline", "override")),
-        ):
-            assert (NO_VOLUME in await browser.open(f"{PAGE}/{path}")) == is_temporary
-        assert NO_VOLUME not in await browser.open(f"{PAGE}/settings")
-    for arguments in (
-        HOLD_CANARY,
-        ("offline", "orders", "10.0.0.1:1"),
-        ("override", "set", "orders", "10.0.0.2", "--disabled"),
-        ("apply", "-f", "-", "--dry-run"),
-        ("apply", "-f", "-"),
-    ):
-        assert (NO_VOLUME in (await rollbook(*arguments, input=POLICY)).stderr) == is_temporary, arguments
-    for arguments in ("split orders", "split orders --clear", "override set orders 10.0.0.2 --enabled"):
-        assert (await rollbook(*arguments.split())).stderr == ""

@@ -34,9 +34,10 @@ def make_registry(rules, *, logins=True):
         arguments.append(f"--kubernetes-namespaces={','.join(rules)}")
     pod = {"containers": [{"name": "registry", "image": "registry:1", "args": arguments}], "volumes": []}
     labels = {"app.kubernetes.io/component": "registry"}
+    claim = {"spec": {"accessModes": [], "resources": {"requests": {"storage": "1Gi"}}}}
     return {
         "metadata": {"namespace": "platform", "name": "book-registry", "labels": labels},
-        "spec": {"replicas": 1, "template": {"spec": pod}, "volumeClaimTemplates": []},
+        "spec": {"replicas": 1, "template": {"spec": pod}, "volumeClaimTemplates": [claim]},
         "status": {"readyReplicas": 1},
     }
 
@@ -80,7 +81,6 @@ def upgrade(kube, kube_server):
             explicit=frozenset({"kubernetesNamespaces", "registry.nacos.auth"}),
             etcd_members=0,
             classless_claims={},
-            import_secret="",
             tls_secret="",
             admin_secret="",
             admin_key="",

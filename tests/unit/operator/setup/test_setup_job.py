@@ -20,8 +20,6 @@ CORE = "/api/v1/namespaces/platform"
 SECRETS = f"{CORE}/secrets"
 TLS_SECRET = f"{SECRETS}/book-generated-tls"
 ADMIN_SECRET = f"{SECRETS}/book-admin"
-EXPORT = f"{SECRETS}/exported"
-SUCCESS = b'\x03{"status":"Success"}'
 HELM_RECORD = "sh.helm.release.v1.book.v2"
 STATEFUL_SETS = "/apis/apps/v1/namespaces/platform/statefulsets"
 REGISTRY = f"{STATEFUL_SETS}/book-registry"
@@ -49,7 +47,6 @@ def make_plan(**changes):
         "explicit": frozenset(),
         "etcd_members": 0,
         "classless_claims": {CLAIM: "registry.persistence.storageClass"},
-        "import_secret": "",
         "tls_secret": "book-generated-tls",
         "admin_secret": "book-admin",
         "admin_key": "password",
@@ -170,17 +167,16 @@ async def test_nothing_changes_if_a_check_fails(prepare, objects, kube_server):
     ("path", "found", "expected"),
     [
         (f"{STATEFUL_SETS}/book-etcd", {"spec": {"replicas": 3}}, "the bundled etcd is still installed"),
-        (f"{CORE}/configmaps/book-records-moved", {"data": {}}, "rolled back to a revision without it"),
         (
             "/apis/networking.k8s.io/v1/namespaces/platform/networkpolicies/book-registry",
             {"spec": {}},
             "networkPolicy.enabled is not set",
         ),
     ],
-    ids=["etcd", "notice", "network policy"],
+    ids=["etcd", "network policy"],
 )
 async def test_the_checks_see_the_other_objects_of_the_release(prepare, objects, path, found, expected):
-    objects[REGISTRY] = registry = make_registry(volume=False)
+    objects[REGISTRY] = registry = make_registry()
     assert await prepare(stateful_set=registry) == ""
     objects[path] = found
     assert expected in await prepare(stateful_set=registry)
@@ -262,54 +258,20 @@ async def test_any_other_revision_is_checked(prepare, objects, kube_server, stat
     assert await prepare() == ""
 
 
-# --- adding and removing the volume ---
+# --- a registry without a volume ---
 
 
-@pytest.mark.parametrize(("had_volume", "has_volume"), [(False, True), (True, False), (False, False)])
-@pytest.mark.parametrize(
-    "earlier", [{}, {EXPORT: make_secret(records=b"outdated") | {"metadata": {}}}], ids=["new", "outdated"]
-)
-async def test_the_latest_records_are_exported(
-    prepare, objects, kube_server, earlier, had_volume, has_volume
-):
-    objects |= {REGISTRY: make_registry(volume=had_volume), **earlier}
-    kube_server.exec_messages = [b"\x01first\n", b"\x02a log line", b"\x01second\n", SUCCESS]
-    assert await prepare(stateful_set=make_registry(volume=has_volume), import_secret="exported") == ""
-    assert read_secret(objects[EXPORT]) == {"records": b"first\nsecond\n"}
-    assert (REGISTRY in objects) is (had_volume == has_volume)
-
-
-@pytest.mark.parametrize("end", [[], [b'\x03{"status":"Failure"}']], ids=["cut off", "failed"])
-async def test_an_incomplete_export_changes_nothing(prepare, objects, kube_server, end):
+async def test_a_registry_without_a_volume_is_left_unchanged(prepare, objects, kube_server):
     objects[REGISTRY] = make_registry(volume=False)
-    kube_server.exec_messages = [b"\x01first\n", *end]
-    with pytest.raises(KubeError):
-        await prepare(import_secret="exported")
+    assert "First add its volume with commit 10b323bfc" in await prepare()
     assert list_writes(kube_server) == []
-
-
-async def test_records_that_do_not_fit_in_a_secret_change_nothing(prepare, objects, kube_server):
-    objects[REGISTRY] = make_registry(volume=False)
-    kube_server.exec_messages = [b"\x01" + bytes(1 << 20), b"\x01\n", SUCCESS]
-    assert "larger than the 1 MiB" in await prepare(import_secret="exported")
-    assert list_writes(kube_server) == []
-
-
-@pytest.mark.parametrize(
-    "running",
-    [make_registry(), make_registry(volume=False, logins=False)],
-    ids=["same volume", "failed check"],
-)
-async def test_an_export_alone_does_not_delete_the_stateful_set(prepare, objects, running):
-    objects[REGISTRY] = running
-    objects[f"{SECRETS}/exported"] = make_secret(records=b'{"records":0}\n')
-    await prepare(import_secret="exported")
-    assert REGISTRY in objects
 
 
 async def test_the_snapshot_secret_reveals_a_stateful_set_that_was_deleted_by_hand(prepare, objects):
     objects[f"{SECRETS}/book-snapshot"] = make_secret()
-    assert "StatefulSet was deleted" in await prepare()
+    assert "--namespace platform delete secret book-snapshot" in await prepare()
+    del objects[f"{SECRETS}/book-snapshot"]
+    assert await prepare() == ""
 
 
 # --- API errors ---

@@ -23,7 +23,6 @@ from rollbook_cli.diagnose.doctor.registry.installation import (
     check_etcd_quorum,
     check_notifications,
     check_security,
-    check_snapshot_copy,
 )
 from rollbook_cli.diagnose.doctor.registry.nacos_clients import check_nacos_clients
 from rollbook_cli.diagnose.doctor.registry.overrides import check_overrides
@@ -101,7 +100,6 @@ async def _check_installation(api: ApiClient) -> tuple[InstallationReport, list[
     found = [] if report.etcd is None else [check_etcd_quorum(report.etcd)]
     found.append(check_backups(report.backups, time.time()))
     found += check_config_space(report.config_bytes, report.max_config_bytes)
-    found += check_snapshot_copy(report.snapshot_copy_failure)
     found += check_notifications(report.notification_failures)
     found += check_connected_sidecars(report.sidecars)
     return report, [Finding(*fields) for fields in (*found, *check_security(report.security))]

@@ -75,16 +75,6 @@ def check_config_space(used: int, limit: int) -> Iterator[ClusterFinding]:
         yield "warning", "configuration space", detail, advice
 
 
-def check_snapshot_copy(failure: str) -> Iterator[ClusterFinding]:
-    if failure:
-        advice = (
-            "Calls from Nacos clients can fail or reach a canary when the registry's pod is replaced. If "
-            "the Secret or its Role was deleted, run `helm upgrade`. If the instances do not fit, set "
-            "registry.persistence.enabled=true. Otherwise, check that the registry can reach the API server."
-        )
-        yield "warning", "snapshot copy", failure, advice
-
-
 def check_notifications(failures: Mapping[int, str | None]) -> Iterator[ClusterFinding]:
     for ordinal, reason in sorted(failures.items()):
         if reason is None:

@@ -367,7 +367,6 @@ class DiagnosticsApi:
         view.store_failure = self._store.failure or ""
         view.store_copy_failure = self._store.copy_failure or ""
         view.etcd_space = self._store.etcd_space
-        view.temporary_records = self._context.has_temporary_records
         if self._certificates is not None:
             view.certificates = self._certificates.get_server_certificate().chain
         if self._encrypted_store.keys.ids:

@@ -192,11 +192,11 @@ def import_until_signaled(arguments, commits, number, delay):
         main(["import", *arguments])
 
 
-async def interrupt_import(site, file, *, commits, number=signal.SIGKILL, delay=1e-6, options=("--replace",)):
+async def interrupt_import(site, file, *, commits, number=signal.SIGKILL, delay=1e-6):
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__])
     errors = file.with_suffix(".stderr")
-    arguments = [*options, f"--input={file}", *site.flags, str(errors)]
+    arguments = ["--replace", f"--input={file}", *site.flags, str(errors)]
     command = context.Process(target=import_until_signaled, args=(arguments, commits, number, delay))
     command.start()
     await asyncio.to_thread(command.join)
@@ -328,43 +328,3 @@ async def test_an_export_of_an_unfinished_import_by_an_older_version_needs_force
     assert "during an unfinished import" in (await site.run("import", given=given, status=1)).stderr
     await site.run("import", "--force", given=given)
     assert parse_export(await site.export()).records == {"namespace/a": b"{}"}
-
-
-# --- imports that an init container repeats at every start -----------------------------------------------
-
-
-@pytest.mark.slow
-async def test_if_empty_fills_a_new_store_and_then_ignores_its_input(site, tmp_path):
-    old, new = (save(tmp_path / f"edition-{n}", make_edition(n, 3)[1]) for n in range(2))
-    await site.run("import", "--if-empty", "--overwrite", f"--input={old}")
-    for file in (new, tmp_path / "deleted"):
-        skipped = await site.run("import", "--if-empty", "--overwrite", f"--input={file}")
-        assert "nothing was imported" in skipped.stderr
-    assert await site.export() == old.read_bytes()
-
-
-@pytest.mark.slow
-async def test_if_empty_fails_if_the_store_is_empty_and_the_input_is_missing(site, tmp_path):
-    failed = await site.run("import", "--if-empty", f"--input={tmp_path / 'deleted'}", status=1)
-    assert "cannot read --input" in failed.stderr
-
-
-@pytest.mark.slow
-async def test_if_empty_needs_no_input_after_it_has_imported_an_export_without_records(tmp_path):
-    site, file = BackupSite(tmp_path), save(tmp_path / "records", {})
-    await site.run("import", "--if-empty", "--overwrite", f"--input={file}")
-    async with site.registry():
-        pass
-    file.unlink()
-    await site.run("import", "--if-empty", "--overwrite", f"--input={file}")
-
-
-@pytest.mark.slow
-async def test_if_empty_completes_an_unfinished_import(tmp_path):
-    site, records = BackupSite(tmp_path), make_edition(0, 130)[1]
-    file = save(tmp_path / "records", records)
-    options = ("--if-empty", "--overwrite")
-    await interrupt_import(site, file, commits=2, options=options)
-    assert "an import is running or was interrupted" in (await site.run("export", status=1)).stderr
-    await site.run("import", *options, f"--input={file}")
-    assert parse_export(await site.export()).records == records

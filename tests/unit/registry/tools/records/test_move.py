@@ -130,12 +130,6 @@ async def test_a_directory_that_has_only_ever_used_etcd_is_protected_too(site):
         await site.serve()
 
 
-async def test_the_notice_from_the_chart_stops_only_a_registry_without_etcd(site):
-    with pytest.raises(StoreOpenError, match="they are in etcd"):
-        await site.serve(records_moved_notice="they are in etcd")
-    assert await site.serve(RECORDS, etcd=True, records_moved_notice="they are in etcd") == RECORDS
-
-
 async def test_a_move_that_cannot_reach_etcd_leaves_the_database_usable(site):
     await site.serve(RECORDS)
     site.url = f"http://127.0.0.1:{free_port()}"
