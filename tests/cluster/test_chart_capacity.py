@@ -13,6 +13,7 @@ MIB = 1024 * 1024
 NO_VOLUME = "registry.persistence.enabled=false"
 SQLITE = ("registry.persistence.enabled=true",)
 BUNDLED = (NO_VOLUME, "etcd.enabled=true")
+EXTERNAL = (NO_VOLUME, "store.etcd.endpoints={https://etcd.example:2379}")
 NEW_VOLUME = "registry.persistence.size=2Gi"
 """The size that the chart chooses for a new installation if it has access to the cluster."""
 REGISTRY_MEMORY = "registry.resources.limits.memory"
@@ -61,7 +62,7 @@ def test_the_defaults_fit_with_high_availability(objects):
 
 
 def test_an_explicit_data_size_limit_is_not_derived(objects):
-    found = objects(more=set_values(NO_VOLUME, "registry.dataSizeLimit=512Mi"))
+    found = objects(more=set_values(*EXTERNAL, "registry.dataSizeLimit=512Mi"))
     assert get_data_size_limit(found) == "512Mi"
 
 
@@ -145,8 +146,9 @@ def test_etcd_quota_is_derived_from_volume_size_and_max_size(objects):
 def test_all_quantity_formats_are_parsed(objects, quantity, size):
     found = objects(
         {
-            "configs": {"enabled": True, "maxSize": quantity, "persistenceRequired": False},
+            "configs": {"enabled": True, "maxSize": quantity},
             "registry": {"resources": {"limits": {"memory": "8Gi"}}, "persistence": {"enabled": False}},
+            "store": {"etcd": {"endpoints": ["https://etcd.example:2379"]}},
         }
     )
     assert get_max_size(found) == size
@@ -216,7 +218,7 @@ def test_notes_warn_about_reduced_max_size_and_low_etcd_memory(render_notes):
         (NEW_VOLUME, "etcd.enabled=true"),
         (NEW_VOLUME, "registry.resources=null"),
         ("configs.enabled=false",),
-        (NO_VOLUME,),
+        EXTERNAL,
         BUNDLED,
     ],
 )
@@ -228,7 +230,7 @@ def test_there_are_no_notes_if_all_limits_fit(render_notes, values):
     ("store", "small"),
     [
         ((NEW_VOLUME,), f"{REGISTRY_MEMORY}=1Gi"),
-        ((NO_VOLUME,), "registry.dataSizeLimit=600Mi"),
+        (EXTERNAL, "registry.dataSizeLimit=600Mi"),
         (BUNDLED, f"{REGISTRY_MEMORY}=1Gi"),
         (BUNDLED, "registry.dataSizeLimit=1Gi"),
     ],

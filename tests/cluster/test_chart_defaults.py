@@ -108,15 +108,7 @@ def test_the_chart_renders_no_random_values(render, values):
     ],
 )
 def test_a_provided_certificate_has_the_same_effect_as_in_the_oldest_chart(charts, tls):
-    # Pin the other values whose defaults have changed, so that whole objects can be compared.
-    values = {"tls": tls, "bridge": rendering.BRIDGE} | nest_values(
-        {
-            "configs.enabled": True,
-            "registry.persistence.enabled": True,
-            "registry.nacos.auth": False,
-            "registry.serviceMonitor.enabled": True,
-        }
-    )
+    values = {"tls": tls, "bridge": rendering.BRIDGE} | nest_values({"registry.serviceMonitor.enabled": True})
     before, after = charts.render(values, oldest=True), charts.render(values)
     assert describe_tls(after) == describe_tls(before)
 
@@ -143,8 +135,7 @@ def describe_tls(found):
 
 def describe_effects(found):
     """Return the settings that the values files document."""
-    # The oldest chart omits --service-roles if it is off, which is the default of that chart's registry.
-    flags = {"--service-roles": "false"} | rendering.flags_of(found, REGISTRY)
+    flags = rendering.flags_of(found, REGISTRY)
     names = ("--auth", "--nacos-auth", "--service-roles", "--kubernetes-namespaces", "--configs")
     names += ("--anonymous-configs", "--max-config-bytes")
     return {
@@ -174,28 +165,13 @@ def describe_effects(found):
 )
 def test_each_values_file_has_the_same_effect_as_in_the_oldest_chart(charts, values, files):
     before, after = charts.render(values, *files, oldest=True), charts.render(values, *files)
-    # The exception is the namespace rules, which only the production values of the oldest chart contain.
-    expected = describe_effects(before)
-    expected["flags"]["--kubernetes-namespaces"] = "*=./*,*=*/*" if "nacos" in files else "*=./*"
-    assert describe_effects(after) == expected
+    assert describe_effects(after) == describe_effects(before)
 
 
 def test_production_values_require_tls_with_the_generated_certificate(charts):
     found = charts.render({}, "production")
     assert rendering.flags_of(found, REGISTRY)["--tls-required"] == "true"
     assert get_secret(found, "tls") == {"secretName": read_plan(found).tls_secret}
-
-
-def test_an_export_is_imported_before_the_registry_starts(charts):
-    found = charts.render({"store": {"importSecret": "exported", "encryption": {"existingSecret": "ours"}}})
-    (container,) = get_pod(found)["initContainers"]
-    mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
-    assert container["args"] == ["import", "--if-empty", "--overwrite", f"--input={mounts['import']}/records"]
-    assert rendering.variables(container)["ROLLBOOK_DATA_DIR"] == mounts["data"]
-    assert rendering.encryption_keys_of(found)["import"] == ("ours", "keys")
-    assert get_secret(found, "import") == {"secretName": "exported", "optional": True}
-    # The new volume has no snapshot yet, so the ephemeral instances are restored from this Secret.
-    assert "Secret/rollbook-snapshot" in found
 
 
 # --- the setup Job ---
@@ -256,15 +232,19 @@ def test_a_failed_job_is_kept_with_its_message_but_loses_its_permissions(charts)
         assert ("hook-failed" in get_annotations(item)[f"{HOOK}-delete-policy"]) is (item is not job)
 
 
-def test_the_job_can_delete_the_registry_only_during_an_import(charts):
-    def list_deletable(values):
-        rules = charts.render(values)["Role/rollbook-setup"]["rules"]
-        return [(rule["resources"], rule["resourceNames"]) for rule in rules if "delete" in rule["verbs"]]
-
-    assert list_deletable({}) == []
-    assert list_deletable({"store": {"importSecret": "exported"}}) == [
-        (["statefulsets"], ["rollbook-registry"])
-    ]
+def test_the_job_can_only_read_objects_and_create_secrets(release):
+    roles = [item for item in list_setup_objects(release).values() if "rules" in item]
+    granted = {
+        (verb, resource)
+        for role in roles
+        for rule in role["rules"]
+        for verb in rule["verbs"]
+        for resource in rule["resources"]
+    }
+    assert {(verb, resource) for verb, resource in granted if verb not in {"get", "list"}} == {
+        ("create", "secrets")
+    }
+    assert ("get", "pods/exec") not in granted
 
 
 def test_the_name_of_the_job_changes_with_its_input(charts):

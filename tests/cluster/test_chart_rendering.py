@@ -200,6 +200,7 @@ def variables(container):
 
 HA = yaml.safe_load((CHART / "values-ha.yaml").read_text())
 NO_VOLUME = {"registry": {"persistence": {"enabled": False}}}
+ETCD_WITHOUT_VOLUME = NO_VOLUME | {"etcd": {"enabled": True}}
 EXTERNAL_ETCD = {
     "registry": {"replicas": 3},
     "store": {
@@ -220,7 +221,7 @@ def rules(objects):
 
 
 @pytest.fixture(
-    params=[{}, NO_VOLUME, EVERYTHING, HA, EXTERNAL_ETCD],
+    params=[{}, ETCD_WITHOUT_VOLUME, EVERYTHING, HA, EXTERNAL_ETCD],
     ids=["defaults", "no-volume", "everything", "ha", "others-etcd"],
 )
 def any_values(request):
@@ -584,7 +585,7 @@ def encryption_keys_of(objects):
 @pytest.mark.parametrize(
     ("options", "containers"),
     [
-        ("registry.persistence.enabled=false", ["registry"]),
+        ("registry.persistence.enabled=false,etcd.enabled=true", ["registry"]),
         ("registry.persistence.enabled=true", ["registry"]),
         ("registry.persistence.enabled=true,store.etcd.moved=true", ["records", "registry"]),
         ("registry.persistence.enabled=true,etcd.enabled=true", ["records", "registry"]),
@@ -678,7 +679,7 @@ def test_production_values_allow_encryption_to_be_disabled(objects):
         ("--set=registry.serviceRoles=false", "Set registry.serviceRoles=true"),
         ("--set-json=kubernetesNamespaces=[]", "to kubernetesNamespaces"),
         ('--set-json=kubernetesNamespaces=["*=./*","*=*/*"]', "from kubernetesNamespaces"),
-        ("--set=registry.persistence.enabled=false,configs.enabled=false", "Set registry.persistence"),
+        ("--set=registry.replicas=3,store.required=false,registry.nacos.auth=false", "Set etcd.enabled=true"),
         (f"--values={CHART / 'values-nacos.yaml'}", "Set configs.anonymousAccess=none"),
     ],
 )
@@ -737,10 +738,9 @@ def test_logins_can_be_disabled(objects, registry):
     assert "nacos-admin" not in json.dumps(pod)
 
 
-@pytest.mark.parametrize("volume", [False, True])
-def test_only_the_administrators_password_is_mounted_into_the_registry(objects, volume):
+def test_only_the_administrators_password_is_mounted_into_the_registry(objects):
     nacos = {"auth": True, "adminPassword": {"existingSecret": "mine", "key": "secret"}}
-    found = objects({"registry": {"nacos": nacos, "persistence": {"enabled": volume}}})
+    found = objects({"registry": {"nacos": nacos}})
     pod = found["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     assert "--nacos-auth=true" in container["args"]
@@ -765,7 +765,6 @@ def config_map_verbs(objects):
     "options",
     [
         "configs.enabled=false",
-        "registry.persistence.enabled=false",
         "registry.replicas=3,store.required=false,registry.nacos.auth=false",
     ],
 )
@@ -781,8 +780,7 @@ def test_configurations_are_off_if_disabled_or_without_a_durable_store(objects, 
     "store",
     [
         {"registry": {"persistence": {"enabled": True}}},
-        NO_VOLUME | {"etcd": {"enabled": True}},
-        NO_VOLUME | {"configs": {"persistenceRequired": False}},
+        ETCD_WITHOUT_VOLUME,
     ],
 )
 def test_enabling_configs_configures_all_components(objects, store):
@@ -790,7 +788,7 @@ def test_enabling_configs_configures_all_components(objects, store):
     room = ("registry.resources.limits.memory", "registry.persistence.size")
     room += ("etcd.resources.limits.memory", "etcd.persistence.size")
     found = objects(
-        {**store, "configs": {"enabled": True, **limits, **store.get("configs", {})}},
+        {**store, "configs": {"enabled": True, **limits}},
         more=[f"--set={name}=8Gi" for name in room],
     )
     registry = flags_of(found, "StatefulSet/rollbook-registry")
@@ -1015,7 +1013,7 @@ def test_each_pull_secret_is_listed_once(objects):
 
 
 def test_data_volume_is_an_empty_dir_only_if_persistence_is_disabled(objects):
-    registry = objects(NO_VOLUME)["StatefulSet/rollbook-registry"]["spec"]
+    registry = objects(ETCD_WITHOUT_VOLUME)["StatefulSet/rollbook-registry"]["spec"]
     assert "volumeClaimTemplates" not in registry
     assert "emptyDir" in registry["template"]["spec"]["volumes"][0]
     registry = objects(EVERYTHING)["StatefulSet/rollbook-registry"]["spec"]
@@ -1105,8 +1103,12 @@ def test_object_names_come_from_the_release(objects, name, values, fullname):
             r"multiple replicas cannot store users without etcd",
         ),
         (
-            NO_VOLUME | {"configs": {"enabled": True}},
-            r"clients would delete their copies\. Set registry\.persistence",
+            {
+                "registry": {"replicas": 3, "nacos": {"auth": False}},
+                "store": {"required": False},
+                "configs": {"enabled": True},
+            },
+            r"multiple replicas cannot store configurations without etcd",
         ),
         (
             {"tls": {"required": True, "generate": False}},
@@ -1121,7 +1123,7 @@ def test_object_names_come_from_the_release(objects, name, values, fullname):
             {"tls": {"existingSecret": "mine", "certManager": {"issuer": "ours"}}},
             r"tls\.certManager\.issuer and tls\.existingSecret are both set",
         ),
-        ({"legacyClusterNames": True}, r"legacyClusterNames is no longer supported\. Remove it"),
+        ({"store": {"importSecret": "exported"}}, r"store\.importSecret is no longer supported\. Remove it"),
         ({"webhook": {"drainSeconds": 30}}, r"webhook\.terminationGracePeriodSeconds must be greater than"),
         (
             {"webhook": {"tls": {"existingSecret": "mine", "certManager": {"issuer": "ours"}}}},
@@ -1332,10 +1334,6 @@ def test_the_notes_mention_no_password_without_logins(notes, option):
     assert "get secret" not in notes(f"--set={option}")
 
 
-def test_the_notes_say_when_to_delete_the_export(notes):
-    assert "imports its records from the Secret exported" in notes("--set=store.importSecret=exported")
-
-
 def test_the_webhook_receives_the_replaced_servers(objects):
     servers = ["nacos.infra:8848", "nacos://a:8848,b", "[fd00::1]:8848"]
     webhook = objects({"replacedNacosServers": servers})["Deployment/rollbook-webhook"]
@@ -1347,8 +1345,8 @@ def test_the_webhook_receives_the_replaced_servers(objects):
     ("options", "expected"),
     [
         ("registry.persistence.enabled=true", []),
-        ("registry.persistence.enabled=false", ["The registry has no volume"]),
-        ("registry.persistence.enabled=false,etcd.enabled=true", []),
+        ("registry.persistence.enabled=false,etcd.enabled=true", ["The only registry replica has no volume"]),
+        ("registry.persistence.enabled=false,etcd.enabled=true,registry.replicas=3", []),
         ("registry.nacos.auth=false", ["can read and join any service"]),
         ("registry.nacos.auth=false,registry.serviceRoles=true", []),
         ("registry.auth=none", ["registry.auth is none"]),
@@ -1388,12 +1386,26 @@ def test_single_registry_has_no_peers_or_prestop_hook(objects):
     assert [key for key in found if key.startswith(("Secret/", "StatefulSet/rollbook-etcd"))] == []
 
 
-def test_only_a_single_registry_without_a_volume_needs_the_snapshot_secret(objects):
-    assert "Secret/rollbook-snapshot" in objects(NO_VOLUME)
-    assert "rollbook-snapshot" not in json.dumps(objects())
-    assert "rollbook-snapshot" not in json.dumps(
-        objects(HA, more=["--set=registry.persistence.enabled=false"])
-    )
+@pytest.mark.parametrize(
+    "options",
+    [
+        "registry.replicas=1",
+        "configs.enabled=true,configs.persistenceRequired=false",
+        "store.importSecret=exported",
+        "registry.replicas=3,store.required=false,registry.nacos.auth=false",
+    ],
+)
+def test_a_registry_without_a_volume_or_etcd_is_rejected_with_the_values_to_set(render, options):
+    done = render(NO_VOLUME, more=[f"--set={options}"])
+    assert done.returncode != 0
+    for remedy in ("registry.persistence.enabled=true", "etcd.enabled=true", "store.etcd.endpoints"):
+        assert remedy in done.stderr
+
+
+def test_the_registry_has_no_access_to_secrets(any_objects):
+    assert "Role/rollbook-registry" not in any_objects
+    cluster_rules = any_objects.get("ClusterRole/rollbook-registry", {}).get("rules", [])
+    assert [rule for rule in cluster_rules if "secrets" in rule["resources"]] == []
 
 
 def test_peer_addresses_are_published_before_replicas_are_ready(objects):

@@ -8,14 +8,12 @@ from tests.support.kubernetes.chart_renderer import REGISTRY, merge_values, nest
 
 import test_chart_rendering as rendering
 from rollbook_common.kubernetes.namespace_users import NamespaceUser
-from rollbook_operator.setup.core.access_checks import check_access
 from rollbook_operator.setup.core.release import Cluster, Registry, read_other_values
 from rollbook_operator.setup.core.report import describe_obstacles, find_obstacles
-from rollbook_operator.setup.core.storage_checks import needs_new_stateful_set
 
 helm, charts = rendering.helm, rendering.charts
 
-HA, NO_VOLUME = rendering.HA, rendering.NO_VOLUME
+HA, NO_VOLUME, ETCD_WITHOUT_VOLUME = rendering.HA, rendering.NO_VOLUME, rendering.ETCD_WITHOUT_VOLUME
 OPEN = nest_values({"registry.nacos.auth": False, "registry.serviceRoles": False})
 NO_RULES = {"kubernetesNamespaces": []}
 ORDERS = NamespaceUser("shop", "deployment/orders", "public", is_explicit=False)
@@ -23,7 +21,6 @@ IMPORT = nest_values({"store.importSecret": "exported"})
 NO_TLS = {"tls": {"generate": False}}
 OWN_CERTIFICATE = {"tls": {"existingSecret": "mine"}}
 CLAIM = "data-rollbook-registry-0"
-IMPORT_OPTION = "--set store.importSecret=rollbook-records"
 
 
 def observe_cluster(objects, *, ready=1, revision="a", **changes):
@@ -92,7 +89,7 @@ def upgrade(charts):
 
 @pytest.mark.parametrize(
     "values",
-    [{}, NO_VOLUME, HA, rendering.EXTERNAL_ETCD, rendering.EVERYTHING],
+    [{}, ETCD_WITHOUT_VOLUME, HA, rendering.EXTERNAL_ETCD, rendering.EVERYTHING],
     ids=["defaults", "no volume", "ha", "external etcd", "everything"],
 )
 def test_an_installation_and_an_upgrade_with_the_same_values_pass(charts, upgrade, values):
@@ -237,60 +234,75 @@ def test_omitting_a_values_file_is_rejected_with_the_values_that_replace_it(char
     assert read_access_settings(after) == read_access_settings(before)
 
 
+# --- upgrades from the oldest chart ---
+
+
 @pytest.mark.parametrize(
-    ("values", "name", "rules"),
-    [({}, "nacos", "*=./*,*=*/*"), ({}, "nacos-auth", "*=./*"), (OWN_CERTIFICATE, "production", "*=./*")],
+    ("values", "files"),
+    [
+        ({}, []),
+        ({}, ["small"]),
+        ({}, ["nacos"]),
+        ({}, ["nacos-auth", "ha"]),
+        (OWN_CERTIFICATE, ["production"]),
+        (NO_VOLUME, ["ha"]),
+        (ETCD_WITHOUT_VOLUME, []),
+    ],
 )
-@pytest.mark.parametrize("more", [(), ("ha",)], ids=["single", "replicated"])
-def test_the_oldest_chart_gains_only_rules_with_a_file_that_sets_access(charts, values, name, rules, more):
-    before, after = charts.render(values, name, *more, oldest=True), charts.render(values, name, *more)
+def test_the_oldest_chart_upgrades_with_the_same_values(charts, values, files):
+    before, after = charts.render(values, *files, oldest=True), charts.render(values, *files)
     assert run_checks(observe_cluster(before), after) == ""
-    assert read_access_settings(after) == read_access_settings(before) | {"kubernetes-namespaces": rules}
-
-
-@pytest.mark.parametrize("files", [(), ("small",)], ids=["defaults", "small"])
-def test_the_oldest_chart_without_a_volume_upgrades_by_following_the_message(charts, files):
-    before = charts.render({}, *files, oldest=True)
-    cluster = observe_cluster(before)
-    message = run_checks(cluster, charts.render({}, *files))
-    assert read_printed_values(message) == OPEN | NO_RULES
-    assert IMPORT_OPTION in message
-
-    after = charts.render(OPEN | NO_RULES, *files)
-    assert list(check_access(read_plan(after), cluster)) == []
-    assert IMPORT_OPTION in run_checks(cluster, after)
-
-    after = charts.render(OPEN | NO_RULES | {"store": {"importSecret": "rollbook-records"}}, *files)
-    assert run_checks(cluster, after) == ""
     assert read_access_settings(after) == read_access_settings(before)
 
 
-def test_the_oldest_chart_with_high_availability_upgrades_with_the_printed_values(charts):
-    cluster = observe_cluster(charts.render({}, "ha", oldest=True))
-    printed = read_printed_values(run_checks(cluster, charts.render({}, "ha")))
-    assert printed == merge_values(OPEN | NO_RULES, NO_VOLUME)
-    assert run_checks(cluster, charts.render(printed, "ha")) == ""
-
-
-def test_reusing_the_values_of_the_oldest_chart_does_not_require_tls_unnoticed(charts):
-    # `helm upgrade --reuse-values` passes the old defaults, which include `tls.required: true`.
-    reused = charts.read_oldest_defaults()
-    before = charts.render(oldest=True)
-    cluster = observe_cluster(before)
-    printed = read_printed_values(run_checks(cluster, charts.render(reused)))
-    after = charts.render(merge_values(reused, printed))
-    assert run_checks(cluster, after) == ""
+def test_the_oldest_chart_upgrades_with_its_reused_values(charts):
+    # `helm upgrade --reuse-values` passes the old defaults, which include values that have been removed.
+    before, after = charts.render(oldest=True), charts.render(charts.read_oldest_defaults())
+    assert run_checks(observe_cluster(before), after) == ""
     assert read_access_settings(after) == read_access_settings(before)
 
 
-def test_omitting_the_production_values_of_the_oldest_chart_keeps_every_protection(charts):
-    before = charts.render(OWN_CERTIFICATE, "production", oldest=True)
-    cluster = observe_cluster(before)
-    printed = read_printed_values(run_checks(cluster, charts.render(OWN_CERTIFICATE)))
-    assert printed.keys() == {"store"}
-    after = charts.render(OWN_CERTIFICATE | printed)
-    assert run_checks(cluster, after) == ""
-    assert read_access_settings(after) == read_access_settings(before)
+@pytest.mark.parametrize("before", [{}, IMPORT, {"store": {"required": False}}])
+@pytest.mark.parametrize(
+    "values",
+    [{}, ETCD_WITHOUT_VOLUME, HA, nest_values({"store.etcd.moved": True, "store.importSecret": ""})],
+    ids=["volume", "etcd", "ha", "confirmations"],
+)
+def test_no_values_upgrade_a_single_registry_without_a_volume(charts, before, values):
+    cluster = observe_cluster(charts.render(NO_VOLUME | before, oldest=True))
+    message = run_checks(cluster, charts.render(values))
+    assert "First add its volume with commit 10b323bfc" in message
+    assert message.count("\n- ") == 1, "other advice would be misleading"
+
+
+def test_the_registry_upgrades_once_the_oldest_chart_has_added_its_volume(charts):
+    importing, after = charts.render(IMPORT, oldest=True), charts.render()
+    assert "logs rollbook-registry-0 -c import" in run_checks(observe_cluster(importing, ready=0), after)
+    assert run_checks(observe_cluster(importing), after) == ""
+
+
+@pytest.mark.parametrize(
+    ("before", "values", "expected"),
+    [
+        (NO_VOLUME, {}, "The registry's StatefulSet was deleted"),
+        (NO_VOLUME, ETCD_WITHOUT_VOLUME, "The registry's StatefulSet was deleted"),
+        (IMPORT, {}, ""),
+        (ETCD_WITHOUT_VOLUME, {"etcd": {"enabled": True}}, ""),
+    ],
+    ids=["gains a volume", "gains etcd", "has a volume", "has etcd"],
+)
+def test_deleting_the_stateful_set_does_not_lose_records_unnoticed(charts, before, values, expected):
+    cluster = observe_cluster(charts.render(before, oldest=True), running=None)
+    assert_message(run_checks(cluster, charts.render(values)), expected)
+
+
+def test_replicas_without_a_store_gain_volumes_after_their_stateful_set_is_deleted(charts):
+    values = merge_values(OPEN, {"registry": {"replicas": 3}, "store": {"required": False}})
+    before, after = charts.render(merge_values(values, NO_VOLUME), oldest=True), charts.render(values)
+    message = run_checks(observe_cluster(before), after)
+    assert "delete statefulset rollbook-registry" in message
+    assert read_printed_values(message) == {}
+    assert run_checks(observe_cluster(before, running=None), after) == ""
 
 
 # --- TLS, namespace rules, and encryption ---
@@ -378,23 +390,14 @@ def test_keys_cannot_be_taken_from_a_registry_that_still_encrypts(upgrade, keys,
 # --- volumes ---
 
 
-@pytest.mark.parametrize(("before", "after"), [(NO_VOLUME, {}), ({}, NO_VOLUME)], ids=["add", "remove"])
-def test_the_volume_changes_only_with_an_export(charts, upgrade, before, after):
-    assert IMPORT_OPTION in upgrade(before, after)
-    assert "create secret generic exported " in upgrade(before, after | IMPORT, ready=0)
-    configs = {"configs": {"enabled": False}} if after == NO_VOLUME else {}
-    assert upgrade(before, after | IMPORT | configs) == ""
-    assert upgrade(before, after | IMPORT | configs, ready=0, has_export=True) == ""
-    cluster = observe_cluster(charts.render(before))
-    assert needs_new_stateful_set(read_plan(charts.render(after | IMPORT)), cluster)
-    assert not needs_new_stateful_set(read_plan(charts.render(before | IMPORT)), cluster)
-
-
-def test_the_message_offers_to_keep_a_volume_but_not_to_stay_without_one(upgrade):
-    keep = {"registry.persistence.enabled": True, "configs.enabled": True}
-    assert read_printed_values(upgrade({}, NO_VOLUME)) == nest_values(keep)
-    # Staying without a volume would lose the records too, because the upgrade replaces the pod.
-    assert read_printed_values(upgrade(NO_VOLUME, {})) == {}
+@pytest.mark.parametrize(
+    ("before", "after"), [({}, ETCD_WITHOUT_VOLUME), (ETCD_WITHOUT_VOLUME, {})], ids=["remove", "add"]
+)
+def test_the_volume_and_the_store_cannot_change_in_one_upgrade(upgrade, before, after):
+    message = upgrade(before, after)
+    assert "Make these changes in separate upgrades" in message
+    assert "delete statefulset rollbook-registry" not in message
+    assert upgrade(before, merge_values(after, read_printed_values(message))) == ""
 
 
 @pytest.mark.parametrize(
@@ -405,29 +408,10 @@ def test_an_immutable_field_of_the_volume_is_named_before_the_upgrade_starts(upg
     assert read_printed_values(upgrade(before, {})) == before
 
 
-def test_the_import_secret_can_be_omitted_after_the_import(upgrade):
-    assert upgrade(IMPORT, {}) == ""
-
-
 def test_an_outdated_claim_is_not_reused(upgrade):
-    message = upgrade(NO_VOLUME, IMPORT, has_export=True, bound_claims=frozenset([CLAIM]))
+    message = upgrade(ETCD_WITHOUT_VOLUME, {"etcd": {"enabled": True}}, bound_claims=frozenset([CLAIM]))
     assert f"the claim {CLAIM} still exists" in message
     assert "delete pvc -l app.kubernetes.io/instance=rollbook,app.kubernetes.io/component=registry" in message
-
-
-@pytest.mark.parametrize(
-    ("values", "has_export", "is_rejected"),
-    [
-        ({}, False, True),
-        (IMPORT, True, False),
-        ({"store": {"importSecret": ""}}, False, False),
-        (NO_VOLUME, False, False),
-    ],
-    ids=["no export", "export", "records discarded", "still no volume"],
-)
-def test_deleting_the_stateful_set_does_not_bypass_the_import(upgrade, values, has_export, is_rejected):
-    message = upgrade(NO_VOLUME, values, running=None, has_export=has_export)
-    assert_message(message, "The registry's StatefulSet was deleted" if is_rejected else "")
 
 
 @pytest.mark.parametrize(
@@ -435,10 +419,10 @@ def test_deleting_the_stateful_set_does_not_bypass_the_import(upgrade, values, h
     [
         ({}, "registry.persistence.storageClass"),
         ({"registry.persistence.storageClass": "fast"}, ""),
-        ({"registry.persistence.enabled": False}, ""),
+        ({"registry.persistence.enabled": False, "store.etcd.endpoints": ["https://a:2379"]}, ""),
         ({"etcd.enabled": True}, "etcd.persistence.storageClass and registry.persistence.storageClass"),
         (
-            {"registry.persistence.enabled": False, "backups.enabled": True},
+            {"registry.persistence.storageClass": "fast", "backups.enabled": True},
             "backups.persistence.storageClass",
         ),
         (
@@ -475,11 +459,9 @@ def on_etcd(**etcd):
     return with_store(replicas=3, **{"endpoints": ENDPOINTS, **etcd})
 
 
-@pytest.mark.parametrize("volume", [False, True])
-def test_scaling_from_one_registry_to_several_takes_two_upgrades(upgrade, volume):
-    message = upgrade({} if volume else NO_VOLUME, HA)
+def test_scaling_from_one_registry_to_several_takes_two_upgrades(upgrade):
+    message = upgrade({}, HA)
     assert "first upgrade with the same values plus --set registry.replicas=1 --wait" in message
-    assert (IMPORT_OPTION in message) is not volume
 
 
 def test_scaling_up_waits_for_the_rollout_that_enables_replication(upgrade):
@@ -502,7 +484,6 @@ def test_scaling_down_to_one_registry_takes_two_upgrades(upgrade):
         (on_etcd(), on_etcd(endpoints=["https://b:2379"], moved=True), False),
         (on_etcd(), on_etcd(endpoints=["https://b:2379", "https://a:2379"]), False),
         (on_etcd(), on_etcd(prefix="/other/"), True),
-        (on_etcd(), merge_values(OPEN, {"registry": {"replicas": 3}, "store": {"required": False}}), True),
         (on_etcd(), HA, True),
         (HA, HA | {"store": {"etcd": {"prefix": "/other/"}}}, True),
         (HA, HA | {"etcd": {"enabled": True, "replicas": 5}}, False),
@@ -512,6 +493,11 @@ def test_scaling_down_to_one_registry_takes_two_upgrades(upgrade):
 def test_switching_to_an_empty_store_is_rejected(upgrade, common, before, values, is_rejected):
     message = upgrade(merge_values(before, common), merge_values(values, common))
     assert_message(message, "set store.etcd.moved=true" if is_rejected else "")
+
+
+def test_replicas_cannot_leave_an_external_etcd_unnoticed(upgrade):
+    without_etcd = merge_values(OPEN, {"registry": {"replicas": 3}, "store": {"required": False}})
+    assert "set store.etcd.moved=true" in upgrade(on_etcd(), without_etcd)
 
 
 def test_the_bundled_etcd_must_be_deleted_before_another_replaces_it(upgrade):
@@ -545,7 +531,7 @@ def test_leaving_etcd_is_allowed_only_in_an_order_that_keeps_the_records(upgrade
 
 
 @pytest.mark.parametrize("volume", [False, True])
-def test_changing_the_volume_needs_no_export_if_the_records_are_in_etcd(upgrade, volume):
+def test_the_volume_can_change_while_the_records_are_in_etcd(upgrade, volume):
     before, after = (with_store(endpoints=ENDPOINTS, volume=each) for each in (volume, not volume))
     message = upgrade(before, after)
     assert "records are safe in etcd" in message
@@ -557,11 +543,3 @@ def test_changing_the_volume_needs_no_export_if_the_records_are_in_etcd(upgrade,
 def test_etcd_is_not_removed_before_the_records_are_back_in_sqlite(upgrade, state):
     message = upgrade(with_store(endpoints=ENDPOINTS, moveBack=True), with_store(), **state)
     assert "have not been moved back to SQLite yet" in message
-
-
-@pytest.mark.parametrize(
-    ("etcd", "expected"),
-    [({}, "rolled back to a revision without it"), ({"moved": True}, ""), ({"endpoints": ENDPOINTS}, "")],
-)
-def test_records_in_etcd_are_not_abandoned_after_a_rollback(upgrade, etcd, expected):
-    assert_message(upgrade(NO_VOLUME, with_store(volume=False, **etcd), has_etcd_notice=True), expected)

@@ -31,9 +31,6 @@ from scenes.stage import Stage, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
-WITHOUT_VOLUME = (
-    "--set=registry.persistence.enabled=false,configs.enabled=true,configs.persistenceRequired=false"
-)
 REGISTRY, OPERATOR = "statefulset/rollbook-registry", "deployment/rollbook-operator"
 
 RESTORED_INSTANCE_TIMEOUT = 45
@@ -88,13 +85,10 @@ def measure_stale_calls(load, since):
     return max([since, *(call.sent for call in load.calls if call.problem)]) - since
 
 
-@pytest.mark.parametrize("has_volume", [True, False], ids=["volume", "secret"])
 @pytest.mark.parametrize("framework", [spring, dubbo])
-def test_no_call_fails_when_one_component_fails(
-    framework, has_volume, files, install, cluster, kubectl, namespace
-):
+def test_no_call_fails_when_one_component_fails(framework, files, install, cluster, kubectl, namespace):
     """There is only one provider, so calls fail if the registry removes its instance even briefly."""
-    install(*([] if has_volume else [WITHOUT_VOLUME]))
+    install()
     with under_load(Stage(kubectl, namespace), *framework(files, 1)) as load:
         kubectl("delete", "pod", "rollbook-registry-0", namespace=RELEASE_NAMESPACE)
         kubectl("rollout", "status", REGISTRY, "--timeout=180s", namespace=RELEASE_NAMESPACE)

@@ -12,7 +12,6 @@ import time
 
 import aiohttp
 import pytest
-from structlog.testing import capture_logs
 from tests.support.network.certificates import Authority
 from tests.support.programs.processes import RegistryProcess
 from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
@@ -24,7 +23,6 @@ from rollbook_operator.core.resource_kinds import API_GROUP, API_PATH, API_VERSI
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import PrivilegedAccounts
 from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator
-from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
 from scenes.local_processes.control_plane import Pods, Watcher
 from scenes.local_processes.release_processes import ComponentProcess, Release
 from scenes.local_processes.rights_recorder import Permission, Recorder
@@ -163,11 +161,10 @@ async def restore_permissions(recorder, part):
 
 
 async def test_rbac_permissions_are_necessary_and_sufficient(
-    release, recorder, kube, definitions, namespace, tmp_path, monkeypatch
+    release, recorder, kube, definitions, namespace, tmp_path
 ):
     """Each permission is withheld until a component reports it missing, and must then be used."""
-    configs = ("--set", "configs.enabled=true,configs.persistenceRequired=false")
-    release.upgrade(CHART, *webhook_scope(namespace), *configs)
+    release.upgrade(CHART, *webhook_scope(namespace))
     permissions = granted(release, "registry", "operator", "webhook")
     reviews = {permission for permission in permissions if permission.resource == "tokenreviews"}
     leases = {permission for permission in permissions if permission.resource == "leases"}
@@ -192,21 +189,10 @@ async def test_rbac_permissions_are_necessary_and_sufficient(
             await verifier.authenticate_service_account(token)
     recorder.hidden = ""
 
-    # A registry without a volume checks that it can write its snapshot Secret before it reads the Secret.
-    snapshot = {Permission("patch", "", "secrets")}
-    monkeypatch.setattr(
-        ApiServerClient, "in_cluster", lambda: ApiServerClient(recorder.url, ssl_context=None, token=token)
-    )
-    for withheld in (snapshot, set()):
-        recorder.withheld = set(withheld)
-        with capture_logs() as logs:
-            await SnapshotCopy(None, f"{release.name}/{release.name}-snapshot").load_copy()
-        assert ["cannot patch" in entry["detail"] for entry in logs] == [True] * len(withheld)
-
     # The operator exits if it cannot access its Lease at startup, so withhold those permissions later.
     # It reads the cluster's ID only once, and works without it.
     cluster_id = {Permission("get", "", "namespaces")}
-    recorder.withheld = permissions - reviews - snapshot - leases - cluster_id
+    recorder.withheld = permissions - reviews - leases - cluster_id
     async with RegistryProcess(tmp_path) as registry:
         flags = [f"--registry={registry.address}", f"--registry-http-port={registry.http_port}"]
         flags += [f"--token-file={tmp_path / 'token'}", "--reconcile-interval=1s"]
@@ -514,7 +500,7 @@ async def test_an_injected_sidecar_meets_the_namespaces_policies(webhook_process
 
 
 def test_a_new_installation_gets_a_larger_volume_and_an_upgrade_keeps_its_size(release, helm, kubectl):
-    values = (*webhook_scope("none"), "--set=registry.persistence.enabled=true")
+    values = webhook_scope("none")
 
     def size():
         path = "jsonpath={.spec.volumeClaimTemplates[0].spec.resources.requests.storage}"

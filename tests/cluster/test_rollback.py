@@ -8,7 +8,7 @@ from clusters import Helm
 from clusters.tools import CommandError
 from scenes import etcd
 from scenes.config_center import VALUES, config_center, md5
-from scenes.release import OPEN, RELEASE_NAMESPACE, WITHOUT_VOLUME, installed, roll_back, upgrade
+from scenes.release import OPEN, RELEASE_NAMESPACE, WITHOUT_VOLUME, installed, roll_back, run_cli, upgrade
 from scenes.stage import Stage, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1500)]
@@ -22,7 +22,6 @@ ETCD = (
 WITHOUT_STORE = (
     *("--set", "store.required=false,configs.enabled=false"),
     *("--set", "webhook.enabled=false,registry.drainSeconds=0"),
-    WITHOUT_VOLUME,
 )
 THREE = ("--set", "registry.replicas=3")
 REGISTRY = "statefulset/rollbook-registry"
@@ -102,26 +101,17 @@ def test_configurations_survive_rollbacks_and_moves_between_sqlite_and_etcd(
         assert [line for line in stage.lines("reader") if "orders.yaml" not in line["files"]] == []
 
 
-def test_a_registry_without_a_volume_does_not_start_empty_after_a_rollback(cluster, release, kubectl, helm):
-    record = json.dumps({"key": "namespace/shop", "value": {"title": "Written in etcd"}})
-    notice = ("get", "configmap/rollbook-records-moved", "--ignore-not-found")
-    with installed(helm, *SMALL, WITHOUT_VOLUME):
-        upgrade(helm, *ETCD, WITHOUT_VOLUME)
+def test_a_registry_keeps_its_records_in_etcd_when_its_volume_is_removed(release, helm):
+    record = json.dumps({"key": "namespace/shop", "value": {"title": "Written with a volume"}})
+    with installed(helm, *ETCD):
         records(release, "import", given=record)
-        roll_back(helm, 1)
-        assert "delete configmap rollbook-records-moved" in wait_for_refusal(release)
-        with pytest.raises(CommandError, match="rolled back to a revision without it"):
-            upgrade(helm, *SMALL, WITHOUT_VOLUME)
+        with pytest.raises(CommandError, match="delete statefulset rollbook-registry"):
+            upgrade(helm, *ETCD, WITHOUT_VOLUME)
+        release("delete", REGISTRY)
         upgrade(helm, *ETCD, WITHOUT_VOLUME)
-        assert "Written in etcd" in records(release, "export")
-
-        # Leaving etcd deliberately removes the notice.
-        release("delete", "statefulset/rollbook-etcd")
-        upgrade(helm, *SMALL, WITHOUT_VOLUME, "--set=configs.enabled=false")
-        assert release(*notice) == ""
-        roll_back(helm, 2)
-        assert release(*notice) != ""
-    wait_until(lambda: release(*notice) == "", what="uninstalling removes the notice")
+        release("rollout", "status", REGISTRY, "--timeout=120s")
+        assert "volumeClaimTemplates" not in release.json("get", REGISTRY)["spec"]
+        assert "Written with a volume" in run_cli(release, "namespace", "get")
 
 
 @pytest.mark.parametrize("program", ["helm3", "helm"])

@@ -24,12 +24,7 @@ from scenes.upgrades import ALICE, STORED, build_revision, image_tags, store_dat
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1800)]
 
-HA = (
-    *etcd.SLOW_DISK,
-    *(WITHOUT_VOLUME, "--set=configs.enabled=true,registry.nacos.auth=true,registry.serviceRoles=false"),
-)
-WITHOUT_TLS = "--set=tls.generate=false"
-"""A sidecar that uses TLS could not connect after the rollback to a release without it."""
+HA = (*etcd.SLOW_DISK, WITHOUT_VOLUME)
 COUNTER = "orders-counter.txt"
 
 
@@ -153,9 +148,7 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
     instances, states_seen = stage.last("watcher"), len(stage.seen("watcher"))
 
     with Publisher(registry) as publisher, Lookups(registry, "orders") as lookups:
-        change_version(
-            lambda: upgrade(helm, *VALUES, f"--values={CHART}/values-ha.yaml", *HA, WITHOUT_TLS), "dev", paths
-        )
+        change_version(lambda: upgrade(helm, *VALUES, f"--values={CHART}/values-ha.yaml", *HA), "dev", paths)
         restart_etcd(kubectl)
         paths += write_records(registry, "before-rollback")
         # Pods that start after the upgrade keep their newer sidecars after the rollback.

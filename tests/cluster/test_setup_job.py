@@ -28,7 +28,9 @@ from scenes.release import (
     OPEN,
     PREVIOUS_RELEASE,
     RELEASE_NAMESPACE,
+    ROOT,
     SHARED,
+    WITHOUT_VOLUME,
     delete_leftovers,
     installed,
     read_login,
@@ -38,7 +40,14 @@ from scenes.release import (
     upgrade,
 )
 from scenes.stage import Stage, wait_until
-from scenes.upgrades import ALICE, build_revision, read_advice, read_advised_rules, save_advised_values
+from scenes.upgrades import (
+    ALICE,
+    build_revision,
+    image_tags,
+    read_advice,
+    read_advised_rules,
+    save_advised_values,
+)
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
@@ -64,10 +73,10 @@ def read_workloads(release):
     return {(each["metadata"]["uid"], each["metadata"]["generation"]) for each in found}
 
 
-def reject_upgrade(helm, release, *options):
+def reject_upgrade(helm, release, *options, reason="stopped before it changed anything"):
     """Attempt an upgrade that must stop before it changes anything, and return its message."""
     before = read_workloads(release)
-    with pytest.raises(CommandError, match="stopped before it changed anything") as rejection:
+    with pytest.raises(CommandError, match=reason) as rejection:
         upgrade(helm, *options)
     assert read_workloads(release) == before
     return read_advice(rejection.value)
@@ -212,39 +221,50 @@ def test_an_upgrade_that_omits_the_production_values_stops(cluster, helm, releas
         assert failed_requests(stage, callers) == []
 
 
-def test_the_previous_release_gains_a_volume_under_load_by_following_the_message(
-    cluster, helm, release, files, namespace, tmp_path
+def test_a_registry_without_a_volume_upgrades_only_after_the_step_in_the_changelog(
+    cluster, helm, release, namespace, tmp_path
 ):
+    def run_step_with_previous_release():
+        """Take the options from the changelog, so that the test fails if its commands do not work."""
+        changelog = (ROOT / "CHANGELOG.md").read_text()
+        (option,) = re.findall(r"\$ helm upgrade .* --set (\S+) --wait", changelog)
+        (secret,) = re.findall(r"\$ kubectl -n rollbook delete secret (\S+)", changelog)
+        upgrade(
+            helm, previous_images, "--set=registry.persistence.enabled=true", "--set", option, chart=chart
+        )
+        release("delete", "secret", secret)
+
     chart = build_revision(cluster, PREVIOUS_RELEASE, tmp_path)
-    with installed(helm, f"--set-string=image.tag={PREVIOUS_RELEASE}", chart=chart):
+    previous_images = f"--set-string=image.tag={PREVIOUS_RELEASE}"
+    with installed(helm, previous_images, WITHOUT_VOLUME, chart=chart):
         stage = Stage(release, namespace)
-        held = hold_instances(stage, "public")
+        held = hold_instances(stage, namespace)
         records = read_held_records(stage)
-        # The provider connects directly and without credentials, which the new defaults would reject.
-        provider = spring_provider(files, {}, PROVIDER, replicas=1)
-        gateway = spring_gateway(files, {NACOS_CLIENT: "spring"}, PROVIDER)
-        with under_load(stage, provider, gateway) as load:
-            load.calls.clear()  # Without the annotation, the provider was called before it was ready.
-            advice = reject_upgrade(helm, release)
-            (option,) = re.findall(r"--set (store\.importSecret=[\w-]+)", advice)
-            values = save_advised_values(advice, tmp_path)
 
-            # An earlier attempt may have left an outdated export behind.
-            release("create", "secret", "generic", option.partition("=")[2], "--from-literal=records=")
-            upgrade(helm, values, "--set", option)
-            release("delete", "secret", option.partition("=")[2])
-            assert read_held_records(stage) == records
-            assert_only_stable_pod_was_called(stage, held)
+        # The chart rejects the first three attempts, and the setup Job stops the others.
+        for options in (
+            [WITHOUT_VOLUME],
+            ["--reuse-values"],
+            ["--set=store.importSecret=rollbook-records"],
+            ["--set=registry.persistence.enabled=true"],
+            ["--reuse-values", "--set=etcd.enabled=true"],
+        ):
+            reject_upgrade(helm, release, *options, reason="add its volume with commit 10b323bfc")
 
-            # The registry no longer needs the export, even if its pod still refers to it.
-            release("delete", "pod", "rollbook-registry-0")
-            release("rollout", "status", "statefulset/rollbook-registry", "--timeout=240s")
-            # The printed rules separate other Kubernetes namespaces, and leave this one where it is.
-            upgrade(helm, values, read_advised_rules(advice))
-            assert read_held_records(stage) == records
-            assert_only_stable_pod_was_called(stage, held)
-            load.wait_for_calls()
-        assert not load.problems()
+        run_step_with_previous_release()
+        assert read_held_records(stage) == records
+
+        # The release's values now include store.importSecret.
+        advice = reject_upgrade(helm, release, "--reuse-values", reason="no longer supported")
+        (option,) = re.findall(r"add --set (\S+) if you use --reuse-values", advice)
+        upgrade(helm, "--reuse-values", "--set", option)
+        release("rollout", "status", "statefulset/rollbook-registry", "--timeout=240s")
+        assert image_tags([release.json("get", "pod/rollbook-registry-0")], prefix="") == {"dev"}
+        assert (
+            release("get", "secret/rollbook-snapshot", "role/rollbook-registry", "--ignore-not-found") == ""
+        )
+        assert read_held_records(stage) == records
+        assert_only_stable_pod_was_called(stage, held)
 
 
 def test_a_client_whose_user_exists_keeps_working_when_logins_become_required(

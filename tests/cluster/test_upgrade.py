@@ -6,7 +6,6 @@ import pytest
 from tests.support.timeouts import LONG_TIMEOUT
 
 from clusters import Helm
-from clusters.tools import CommandError
 from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5, yaml_of_size
 from scenes.release import PREVIOUS_RELEASE, RELEASE_NAMESPACE, upgrade
@@ -17,14 +16,12 @@ from scenes.upgrades import (
     STORED,
     build_revision,
     image_tags,
-    save_advised_values,
     store_data,
 )
 
 # The timeout includes building the previous release's images.
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
-SETTINGS = "--set=configs.enabled=true,registry.persistence.enabled=true,registry.nacos.auth=true"
 OPERATOR = "deployment/rollbook-operator"
 DATABASES = {"kept": 5431, "changed": 5432, "deleted": 5433}
 """The names and ports of the ExternalInstances."""
@@ -47,7 +44,7 @@ def helm(request, cluster):
 @pytest.fixture
 def registry(previous_chart, cluster, kubectl, helm):
     tag = ("--set-string", f"image.tag={PREVIOUS_RELEASE}")
-    with config_center(cluster, kubectl, helm, SETTINGS, *tag, chart=previous_chart) as registry:
+    with config_center(cluster, kubectl, helm, *tag, chart=previous_chart) as registry:
         yield registry
 
 
@@ -68,9 +65,7 @@ def read_database_weights(registry):
     return {entry["port"]: entry["weight"] for entry in entries if entry["service"] == "database"}
 
 
-def test_upgrade_from_previous_release_loses_no_data_or_requests(
-    registry, helm, kubectl, namespace, tmp_path
-):
+def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm, kubectl, namespace):
     def release_tags(components="!=setup"):
         selector = f"--selector=app.kubernetes.io/component{components}"
         return image_tags(
@@ -108,14 +103,10 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(
     records = export_records()
     requests_before = {caller: count_successes(stage, caller) for caller in callers}
 
-    with pytest.raises(CommandError) as rejection:
-        upgrade(helm, *VALUES, SETTINGS)
-    assert release_tags() == {PREVIOUS_RELEASE}
-
     # Helm replaces the components in no fixed order. Hold the operator back, so that the previous release's
     # operator always meets the new registry.
     release("rollout", "pause", OPERATOR)
-    upgrade(helm, *VALUES, SETTINGS, save_advised_values(rejection.value, tmp_path), wait=False)
+    upgrade(helm, *VALUES, wait=False)
     release("rollout", "status", "statefulset/rollbook-registry", "--timeout=240s")
     registry.wait_until_ready()
     wait_until(

@@ -120,7 +120,6 @@ async def test_a_sidecar_registers_reports_failures_and_receives_changes(older, 
             async with await start_application():
                 await wait_for_orders(True)
             await wait_for_orders(False)
-            # The oldest sidecar sends the reason only if the registry has announced `accepts_failures`.
             path = f"/services/orders/instances/127.0.0.1:{application_port}/explain"
             await until(
                 lambda: registry.get(path),
@@ -213,8 +212,9 @@ async def wait_for_ports(registry, *ports):
     await until(lambda: read_instances(registry), lambda seen: seen.keys() == set(ports), f"ports {ports}")
 
 
-async def test_the_oldest_operator_damages_nothing_and_its_successor_catches_up(oldest, launcher, tmp_path):
-    """The operator lists its records at a route that the current registry lacks, so it must stop writing."""
+async def test_the_oldest_operator_works_with_the_current_registry_until_it_is_replaced(
+    oldest, launcher, tmp_path
+):
     custom = launcher.kube.custom
     custom.install("externalinstances", "servicepolicies", "serviceregistrations")
     put_instance(custom, "kept", 1)
@@ -228,29 +228,25 @@ async def test_the_oldest_operator_damages_nothing_and_its_successor_catches_up(
     ):
         await wait_for_ports(replaced, 1, 2)
         await wait_for_reason(custom, "servicepolicies", "db", "Applied")
-        instances, settings = await read_instances(replaced), await read_json(replaced, "/settings")
+        settings = await read_json(replaced, "/settings")
         await replaced.end()
 
         async with make_registry(tmp_path, *ports) as registry, Client(registry.address) as client:
-            assert (await registry.get("/definitions"))[0] == 404
             custom.delete("externalinstances", "deleted")
             put_instance(custom, "added", 3)
-            await wait_for_reason(custom, "externalinstances", "added", "Refused")
-            await wait_for_reason(custom, "externalinstances", "kept", "Registered")
-            await wait_for_reason(custom, "servicepolicies", "db", "Applied")
+            await wait_for_ports(registry, 1, 3)
+            await wait_for_reason(custom, "externalinstances", "added", "Registered")
 
-            # The operator still registers pods, because that uses only its session.
             orders = await client.subscribe("orders")
             launcher.kube.put(pod_at("orders-1", 4))
             await timeouts.until(lambda: [instance.port for instance in orders.view.instances] == [4])
 
             await operator.end()
-            assert await read_instances(registry) == instances
-            assert await read_json(registry, "/settings") == settings
 
+            # The successor manages the records that the oldest operator has written.
+            custom.delete("externalinstances", "added")
             successor = await launcher.in_process_operator(registry)
-            await wait_for_ports(registry, 1, 3)
-            await wait_for_reason(custom, "externalinstances", "added", "Registered")
+            await wait_for_ports(registry, 1)
             assert await read_json(registry, "/settings") == settings
             await successor.end()
 

@@ -15,7 +15,7 @@ RELEASE_NAMESPACE = "rollbook-system"
 
 CHART = ROOT / "charts/rollbook"
 _FIND_LATEST_TAG = ["git", "describe", "--tags", "--abbrev=0", "--match=v*", "HEAD^"]
-PREVIOUS_RELEASE = run(_FIND_LATEST_TAG, cwd=ROOT, check=False).stdout.strip() or "14f1d41a8"
+PREVIOUS_RELEASE = run(_FIND_LATEST_TAG, cwd=ROOT, check=False).stdout.strip() or "10b323bfc"
 """The latest release before this commit. Until a release is tagged, a commit stands in for it."""
 
 OPEN = "--set=registry.nacos.auth=false,registry.serviceRoles=false"

@@ -14,7 +14,7 @@ from rollbook_operator.setup.core.release import Plan
 
 ROOT = Path(__file__).parents[3]
 CHART = ROOT / "charts/rollbook"
-OLDEST_REVISION = "14f1d41a8"
+OLDEST_REVISION = "10b323bfc"
 REGISTRY = "StatefulSet/rollbook-registry"
 
 

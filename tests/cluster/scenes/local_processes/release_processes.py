@@ -26,8 +26,8 @@ class Release:
         """Install or upgrade the release without waiting for its pods."""
         # The CRDs may belong to another release in the cluster.
         given = ["--set", f"fullnameOverride={self.name},crds.install=false", SHARED]
-        # The cluster may have no node to run the setup Job, and local processes mount no Secrets or volumes.
-        given += ["--no-hooks", "--set", "tls.generate=false,registry.persistence.enabled=false"]
+        # The cluster may have no node to run the setup Job, and local processes mount no Secrets.
+        given += ["--no-hooks", "--set", "tls.generate=false,registry.persistence.whenDeleted=Delete"]
         command = ("upgrade", "--install", self.name, str(chart), "--create-namespace")
         self._helm(*command, *given, *more, namespace=self.name)
 

@@ -17,7 +17,7 @@ from tests.support.timeouts import until
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS_COMMIT = "14f1d41a8"
+PREVIOUS_COMMIT = "10b323bfc"
 PACKAGES = ("sdk", "common", "registry")
 INSTANCE = "/services/orders/instances/10.0.0.7:80"
 
@@ -91,8 +91,5 @@ async def test_both_versions_share_an_encrypted_store_and_answer_each_other(sour
             await send("POST", nacos_instance)
             await send_to_current("DELETE", nacos_instance)
             assert (await send("GET", "/services/users"))["instances"] == []
-
-            # The previous version has turned the lock file into a directory.
-            await until((tmp_path / "replica-1" / "lock").is_dir)
         (last,) = await cluster.ready(1)
         assert (await last.exchange("GET", "/configs/app"))[0] == 200
