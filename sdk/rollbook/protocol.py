@@ -454,14 +454,8 @@ class Attached(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
         beat_interval: Seconds between heartbeats.
         unhealthy_after: Seconds without a heartbeat before entries are marked unhealthy.
         remove_after: Seconds without a heartbeat before entries are removed.
-        accepts_nodes: Whether ``Entry.kubernetes`` may include the pod's node.
-        accepts_failures: Whether heartbeats may include ``failure``.
-        accepts_pod_status: Whether the operator may send ``podstatus``.
-        accepts_pod_details: Whether ``podstatus`` may include ``details``.
-        accepts_closed_ports: Whether heartbeats may include ``closed_ports``.
-
-    The other ``accepts_`` fields are always true, so a client can ignore them. The registry must still send
-    them, because version 1 of the protocol lets a client withhold that data when a field is missing.
+        accepts_closed_ports: Always true, so a client can ignore it. The previous release's sidecars send
+            ``closed_ports`` only if the registry sets this field.
     """
 
     boot: str
@@ -471,10 +465,6 @@ class Attached(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
     beat_interval: float
     unhealthy_after: float
     remove_after: float
-    accepts_nodes: bool = False
-    accepts_failures: bool = False
-    accepts_pod_status: bool = False
-    accepts_pod_details: bool = False
     accepts_closed_ports: bool = False
 
 

@@ -18,17 +18,20 @@ STARTED_IN: Final = "status.rollbook.io/namespace"
 
 
 def choose_pod_namespace(pod: Mapping[str, Any], rules: NamespaceRules) -> str:
-    """Return the namespace that the pod started with or, if none was recorded, the one that it would get."""
-    metadata = pod["metadata"]
-    annotated = read_namespace_annotation(pod, NAMESPACE)
+    """Return a pod's Rollbook namespace.
+
+    The webhook records the namespace when the pod is created, either in the sidecar's environment or in the
+    `STARTED_IN` annotation. If the pod has no such record, its own annotation or the rules decide.
+    """
     variables = read_sidecar_environment(pod) or {}
     if variables.get("ROLLBOOK_SERVICE"):
         return variables.get("ROLLBOOK_NAMESPACE") or DEFAULT_NAMESPACE
-    if "ROLLBOOK_DRAIN_SECRET" in variables:
-        # The webhook has injected this sidecar. It may have omitted the variable for `public`.
-        return variables.get("ROLLBOOK_HOME_NAMESPACE") or annotated or DEFAULT_NAMESPACE
+    is_injected = "ROLLBOOK_DRAIN_SECRET" in variables
+    if is_injected and variables.get("ROLLBOOK_HOME_NAMESPACE"):
+        return variables["ROLLBOOK_HOME_NAMESPACE"]
     recorded = read_namespace_annotation(pod, STARTED_IN)
-    return recorded or annotated or rules.default_registry_namespace(metadata["namespace"])
+    annotated = read_namespace_annotation(pod, NAMESPACE)
+    return recorded or annotated or rules.default_registry_namespace(pod["metadata"]["namespace"])
 
 
 def read_namespace_annotation(pod: Mapping[str, Any], name: str) -> str:

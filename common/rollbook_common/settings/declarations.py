@@ -66,25 +66,6 @@ _SIMILAR_VARIABLES: Final = frozenset(
 )
 """Variables that are valid for one program but would be mistaken for a typo by another."""
 
-_REPLACED_VARIABLES: Final = {
-    "BEAT_INTERVAL": "HEARTBEAT_INTERVAL",
-    "CUT_OFF_AFTER": "ISOLATION_TIMEOUT",
-    "EJECT_FAILURES": "OUTLIER_FAILURES",
-    "EJECT_SHARE": "OUTLIER_SHARE",
-    "EJECT_TIME": "OUTLIER_TIME",
-    "ORPHANS_HIDDEN_AFTER": "ORPHAN_TTL",
-    "PEER_LOST_AFTER": "PEER_TIMEOUT",
-    "PROTECTION_FLOOR": "SELF_PRESERVATION_FLOOR",
-    "PROTECTION_SHARE": "SELF_PRESERVATION_SHARE",
-    "PROTECTION_WINDOW": "SELF_PRESERVATION_WINDOW",
-    "REAP_SHARE": "MAX_REMOVAL_SHARE",
-    "SLOW_STEP": "SLOW_CALLBACK",
-}
-"""Maps wrong names to the settings that they refer to.
-
-These names are rejected like typos, although they are too different to be detected by similarity.
-"""
-
 _SERVICE_LINK_URL: Final = re.compile(r"(?:tcp|udp|sctp)://\S+")
 _SERVICE_LINK_PATTERNS: Final = (
     # Name and value patterns of service links. See kubelet_pods.go and envvars.go in Kubernetes.
@@ -162,9 +143,7 @@ def check_environment_variables(environment: Mapping[str, str], known_variables:
             continue
         # Compare the names without their shared prefix, which would inflate the similarity.
         name = variable.upper().removeprefix(VARIABLE_PREFIX)
-        suggestion = _REPLACED_VARIABLES.get(name, "")
-        if suggestion not in names:
-            suggestion = find_closest_name(name, names, min_similarity=_TYPO_SIMILARITY)
+        suggestion = find_closest_name(name, names, min_similarity=_TYPO_SIMILARITY)
         if suggestion:
             raise Problem(
                 "bad_value",

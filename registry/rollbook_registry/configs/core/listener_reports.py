@@ -75,14 +75,12 @@ class TextCount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     state: str = DELIVERED
 
 
-class ListeningReport(msgspec.Struct, frozen=True, kw_only=True):
+class ListeningReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The listeners on one replica.
 
     ``counts`` covers all clients. ``clients`` lists a limited number of them, with up-to-date clients last.
     ``disconnects`` is the result of `Disconnects.find_times`.
     ``readers`` are the pods that have read the configuration, whether or not they are watching it.
-
-    Default values are also sent, because the previous release treats a missing ``disconnects`` as unknown.
     """
 
     counts: list[TextCount] = []

@@ -57,14 +57,12 @@ class ClientSubscription(msgspec.Struct, frozen=True, kw_only=True, omit_default
     share: CallerShare | None = None
 
 
-class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True):
+class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A summary of the subscribers on one replica, of which ``current`` out of ``total`` are up to date.
 
     ``subscribers`` is a truncated list that starts with the subscribers that are behind. ``callers`` lists
     the services that account for the most subscribers. ``split_callers`` is a truncated list of the
     ``split_caller_count`` subscribers that are not known to follow traffic splits.
-
-    Default values are also sent, because the previous release treats a missing count as unknown.
     """
 
     total: int = 0

@@ -323,7 +323,6 @@ class DistroProtocol:
                 boot=self.boot,
                 rules=MERGE_RULES_VERSION,
                 encryption_key=self._config.encryption_key,
-                supports_encryption=True,
             ),
         )
 

@@ -88,18 +88,13 @@ class PeerMessage(
 
 
 class Hello(PeerMessage, frozen=True, kw_only=True):
-    """Identifies the sender on a new connection. It is repeated until the peer's pings confirm receipt.
-
-    ``supports_encryption`` is always sent as true and never read. While the store is encrypted, a replica of
-    the previous version rejects any peer that omits it.
-    """
+    """Identifies the sender on a new connection. It is repeated until the peer's pings confirm receipt."""
 
     proto: int
     ordinal: int
     boot: str
     rules: int = 1
     encryption_key: str = NO_KEY
-    supports_encryption: bool = False
 
 
 class Refusal(PeerMessage, frozen=True, kw_only=True):

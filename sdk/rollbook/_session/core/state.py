@@ -61,7 +61,6 @@ class SessionState:
         """Why the application's health check is failing. Heartbeats report it while an entry is down."""
         self.closed_ports: list[int] = []
         """The ports on which nothing listens. ``check_failure`` covers only the other ports."""
-        self._accepts_closed_ports = False
         self._last_heartbeat = 0.0
         self._outbox = Outbox()
         self._pods = PodReports(self._outbox)
@@ -238,7 +237,6 @@ class SessionState:
         self.attached = True
         self.term = frame.term
         self.heartbeat_interval = frame.beat_interval
-        self._accepts_closed_ports = frame.accepts_closed_ports
         self._last_heartbeat = now
         if frame.boot != self.boot:
             if self.boot:
@@ -254,10 +252,6 @@ class SessionState:
         self._last_heartbeat = now
         down = self.registrations.list_down()
         failure, closed_ports = (self.check_failure, self.closed_ports) if down else ("", [])
-        if closed_ports and not self._accepts_closed_ports:
-            # The registry would reject the field, so describe the ports along with the other failures.
-            reasons = [failure, *map(protocol.describe_closed_port, closed_ports)]
-            failure, closed_ports = ", ".join(filter(None, reasons)), []
         heartbeat = protocol.Beat(term=self.term, down=down, failure=failure, closed_ports=closed_ports)
         self._outbox.frames.append(heartbeat)
 

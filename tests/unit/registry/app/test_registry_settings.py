@@ -54,24 +54,6 @@ def test_environment_variables_are_equivalent_to_flags(run):
 
 
 @pytest.mark.parametrize(
-    ("variable", "meant"),
-    [
-        ("ROLLBOOK_BEAT_INTERVAL", "ROLLBOOK_HEARTBEAT_INTERVAL"),
-        ("ROLLBOOK_CUT_OFF_AFTER", "ROLLBOOK_ISOLATION_TIMEOUT"),
-        ("ROLLBOOK_PROTECTION_SHARE", "ROLLBOOK_SELF_PRESERVATION_SHARE"),
-    ],
-)
-def test_replaced_variable_is_rejected_with_its_replacement(run, variable, meant):
-    result, settings = run(**{variable: "1"})
-    assert (result.exit_code, settings) == (2, None)
-    assert f"unknown environment variable {variable}; did you mean {meant}?" in result.output
-
-
-def test_replaced_variable_of_another_program_is_ignored(run):
-    assert run(ROLLBOOK_EJECT_TIME="1s")[0].exit_code == 0
-
-
-@pytest.mark.parametrize(
     ("flags", "flag", "accepted"),
     [
         (["--http-port", "70000"], "--http-port", "an integer between 0 and 65535"),

@@ -1,6 +1,5 @@
 """Tests for the client's session state across reconnections, expired leases, and registry restarts."""
 
-import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
 
@@ -435,14 +434,13 @@ def test_a_check_failure_is_sent_with_the_entries_that_are_down(harness):
     assert [(beat.down, beat.failure) for beat in harness.sent()] == [([a_ref()], "status 503")]
 
 
-def test_closed_ports_are_described_in_text_to_a_registry_that_lacks_their_field(harness):
+def test_closed_ports_are_sent_separately_from_other_failures(harness):
     harness.session.put_entries([an_entry()])
     harness.connect()
     harness.session.check_failure, harness.session.closed_ports = "status 503", [81]
     harness.session.set_down_entries([a_ref()], harness.now)
     (heartbeat,) = harness.sent()
-    assert heartbeat.failure == "status 503, nothing is listening on port 81"
-    assert b"closed_ports" not in msgspec.json.encode(heartbeat)
+    assert (heartbeat.failure, heartbeat.closed_ports) == ("status 503", [81])
 
 
 def test_invalid_entry_is_isolated_and_the_others_are_registered(harness):

@@ -508,10 +508,6 @@ class RegistrySession:
                 beat_interval=settings.heartbeat_interval,
                 unhealthy_after=settings.unhealthy_after,
                 remove_after=settings.remove_after,
-                accepts_nodes=True,
-                accepts_failures=True,
-                accepts_pod_status=operator,
-                accepts_pod_details=operator,
                 accepts_closed_ports=True,
             )
         )
