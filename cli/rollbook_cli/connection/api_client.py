@@ -15,7 +15,7 @@ from urllib.parse import urlencode, urlsplit
 
 import click
 import msgspec
-lazy import aiohttp  # loads more slowly than the rest of the CLI, and would delay --help and completion
+lazy import aiohttp  # slower to load than the rest of the CLI, so it would delay --help and completion
 
 from rollbook.errors import ProblemDetails
 from rollbook.model.identifiers import format_url_host

@@ -21,7 +21,8 @@ def choose_pod_namespace(pod: Mapping[str, Any], rules: NamespaceRules) -> str:
     """Return a pod's Rollbook namespace.
 
     The webhook records the namespace when the pod is created, either in the sidecar's environment or in the
-    `STARTED_IN` annotation. If the pod has no such record, its own annotation or the rules decide.
+    `STARTED_IN` annotation. If the pod has no such record, the namespace comes from the pod's own annotation
+    or from the namespace rules.
     """
     variables = read_sidecar_environment(pod) or {}
     if variables.get("ROLLBOOK_SERVICE"):

@@ -117,7 +117,7 @@ def awaits_readiness_gate(pod: Mapping[str, Any]) -> bool:
 
 
 def read_environment(container: Mapping[str, Any]) -> dict[str, str]:
-    """Return a container's environment variables by name. A variable that uses ``valueFrom`` is empty."""
+    """Return a container's environment variables by name. A ``valueFrom`` variable has an empty value."""
     return {str(each.get("name")): each.get("value") or "" for each in container.get("env") or ()}
 
 

@@ -9,7 +9,10 @@ from rollbook_common.grpc.varints import encode_varint
 lazy from rollbook_common.nacos import proto
 
 PROTO_MODULE: Final = "rollbook_common.nacos.proto"
-"""Protobuf adds 2 MiB of memory, so a server imports this module in a thread when a client first connects."""
+"""The name of the module that loads protobuf.
+
+Protobuf uses 2 MiB of memory, so a server imports that module in a thread when the first client connects.
+"""
 
 MAX_ENVELOPE_BYTES: Final = 64 * 1024
 """Size limit for everything but the body. Without it, a message full of headers takes seconds to decode."""

@@ -451,8 +451,8 @@ class RegistryServer(RegistryComponents):
     ) -> Callable[[], NacosGrpcServer] | None:
         """Return a factory for the gRPC server, or ``None`` if that API is disabled.
 
-        A replica creates the server while its other ports are already open, which is too late for an import.
-        Unlike a lambda, ``partial`` resolves the lazy import immediately.
+        A replica creates the server after its other ports have opened, when an import would block requests.
+        The factory is therefore a ``partial``, which, unlike a lambda, resolves the lazy import immediately.
         """
         if not self.settings.serves_nacos_grpc:
             return None

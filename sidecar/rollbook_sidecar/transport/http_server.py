@@ -30,7 +30,8 @@ lazy from rollbook_sidecar.transport.aiohttp_server import (
 )
 
 if TYPE_CHECKING:
-    # Creating the protocol would resolve a lazy import, and load aiohttp into every sidecar.
+    # A lazy import would be resolved as soon as the protocol below is defined, so every sidecar would load
+    # aiohttp.
     from rollbook_sidecar.transport.aiohttp_server import RequestProxy
 
 MAX_BODY_BYTES: Final = 4096

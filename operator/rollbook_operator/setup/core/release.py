@@ -171,8 +171,9 @@ class Cluster:
 
     Attributes:
         running: The registry, or ``None`` if its StatefulSet does not exist.
-        has_snapshot_secret: Whether the Secret exists that the previous release creates for a single registry
-            without a volume. It identifies such a registry even after its StatefulSet has been deleted.
+        has_snapshot_secret: Whether the snapshot Secret exists. The previous release creates this Secret for
+            a single registry without a volume, so it identifies such a registry even after the StatefulSet
+            has been deleted.
         other_values: The result of `read_other_values`.
         encryption_keys: The keys file of the running registry, if any.
         can_bind_classless_claims: Whether a claim that names no StorageClass would get a volume.

@@ -12,7 +12,7 @@ _TOPOLOGY_GUIDE: Final = "docs/guides/change-topology.md"
 def check_storage(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
     yield from _check_storage_class(plan, cluster)
     if obstacle := _find_temporary_records(plan, cluster):
-        # No values would make this upgrade safe, so the advice of the other checks would be misleading.
+        # No chart values can make this upgrade safe, so advice from the other checks would be misleading.
         yield obstacle
         return
     if cluster.running is not None:
@@ -37,8 +37,8 @@ def _check_storage_class(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
 def _find_temporary_records(plan: Plan, cluster: Cluster) -> Obstacle | None:
     """Stop the upgrade of a registry whose records are not yet on a volume or in etcd.
 
-    The previous release can run a single registry that has neither, and only its chart can transfer the
-    records of that registry to a volume.
+    The previous release can run a single registry that has neither a volume nor etcd. Only that release's
+    chart can transfer the records of such a registry to a volume.
     """
     running = cluster.running
     if running is None:
@@ -46,8 +46,8 @@ def _find_temporary_records(plan: Plan, cluster: Cluster) -> Obstacle | None:
         if cluster.has_snapshot_secret and not has_durable_store:
             return Obstacle(
                 "The registry's StatefulSet was deleted while it had no volume, so the new registry may "
-                "start without its records. If the records are in etcd, or if you have an export to import "
-                "afterward or do not need them, delete this Secret and upgrade again:\n\n"
+                "start without its records. If the records are in etcd, if you have an export to import "
+                "afterward, or if you do not need the records, delete this Secret and upgrade again:\n\n"
                 f"  {plan.kubectl} delete secret {plan.name}-snapshot"
             )
     elif running.has_temporary_records:
@@ -72,7 +72,8 @@ def _check_volume(plan: Plan, cluster: Cluster, running: Registry) -> Iterator[O
         return
 
     change = "removes the registry's volume" if running.has_volume else "adds a volume to the registry"
-    # Replicas without etcd store no records, and the chart does not let them stay without volumes.
+    # Replicas without etcd store no records. The chart requires volumes for such replicas, so do not suggest
+    # leaving their volumes disabled.
     has_store = running.has_volume or running.uses_etcd
     keep = {"registry.persistence.enabled": running.has_volume} if has_store else {}
     if wanted.has_volume and plan.first_claim in cluster.bound_claims:
@@ -93,7 +94,7 @@ def _check_volume(plan: Plan, cluster: Cluster, running: Registry) -> Iterator[O
         records = "The durable records are safe in etcd" if has_store else "The replicas store no records"
         yield Obstacle(
             f"This upgrade {change} (registry.persistence.enabled), which Kubernetes cannot do in place. "
-            f"{records}. To make this change, first resolve any other problem in this list, because it "
+            f"{records}. To make this change, first resolve any other problems in this list, because they "
             "cannot be checked afterward. Then delete the StatefulSet and upgrade again. Sidecars serve "
             "cached data while the registry is down.\n\n"
             f"  {plan.kubectl} delete statefulset {plan.name}-registry",

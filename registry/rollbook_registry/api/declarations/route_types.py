@@ -259,9 +259,10 @@ def fast_path_for[M: Callable[..., ImmediateHandler]](handler: HandlerMethod) ->
 
 
 def collect_routes(*apis: object) -> list[Route]:
-    """Return the routes that the classes of these objects declare, with their methods bound to the objects.
+    """Return the routes that each API object's class declares, with the handlers bound to that object.
 
-    Routes are matched and documented in this order, which within a class is the order of its methods.
+    Routes are matched and documented in the order in which they are returned. The routes of one class are in
+    the same order as its methods.
     """
     routes = []
     for api in apis:

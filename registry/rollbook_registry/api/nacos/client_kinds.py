@@ -36,7 +36,7 @@ class ClientKind(NamedTuple):
         restores_state_promptly: It registers and subscribes again within seconds of reconnecting.
         restores_listeners_slowly: After it reconnects, it can take minutes to restore its configuration
             listeners, unless it was prompted to listen again.
-        ignores_typed_forbidden: It reports a 403 error only if that arrives as an ``ErrorResponse``.
+        ignores_typed_forbidden: It reports a 403 error only if the error arrives as an ``ErrorResponse``.
         opens_own_connection: It opens a new connection for every client object and every reconnect.
         uses_grpc_core: It is built on the gRPC core library, whose direct connections can be recognized.
         supports_spring: It is the client that Spring applications use.

@@ -39,7 +39,7 @@ Routing rules in the same group have at most two colons, and end with the kind o
 """
 
 _DUBBO_GO_REVISION: Final = re.compile(r"[0-9]{6,15}")
-"""Matches a revision of dubbo-go 3.3.1, which is a sum of checksums. It is also used as a group."""
+"""Matches a metadata revision from dubbo-go 3.3.1, which is a sum of checksums and also serves as a group."""
 _FILE_NAME: Final = re.compile(r".*\.(ya?ml|properties|json|xml|toml|txt|conf)", re.IGNORECASE | re.DOTALL)
 _EXTENSION: Final = re.compile(r"\.[a-z][a-z0-9]*$")
 _INTERFACE_NAME: Final = re.compile(r"(?:\w+\.)*[A-Z][\w$]*")

@@ -51,7 +51,8 @@ from rollbook_registry.console.text.translation import format_quantity, gettext
 from rollbook_registry.console.views.config_text import DiffLine, compare_texts
 
 if TYPE_CHECKING:
-    # Creating a named tuple would resolve a lazy import, and load the zip libraries with the console.
+    # A lazy import would be resolved as soon as a named tuple below is defined, so the console would always
+    # load the zip libraries.
     from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive
 
 IMPORT_PATH: Final = "/console/import-configs"

@@ -18,7 +18,8 @@ from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.storage.core.interface import RecordStore
 
 if TYPE_CHECKING:
-    # Creating the dataclass would resolve a lazy import, and load replication into every registry.
+    # A lazy import would be resolved as soon as the dataclass below is defined, so every registry would load
+    # the replication code.
     from rollbook_registry.replication.replicator import Replication
 
 

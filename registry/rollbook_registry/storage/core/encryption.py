@@ -77,7 +77,8 @@ class MissingKeyError(Problem):
 
 
 class _Cipher:
-    # Creating a named tuple or a dataclass would resolve the lazy import of cryptography, which uses 9 MiB.
+    # This is a plain class because defining a named tuple or a dataclass would resolve the lazy import of
+    # cryptography, which uses 9 MiB of memory.
     def __init__(self, aes: AESGCM, nonce_key: bytes) -> None:
         self.aes = aes
         self.nonce_key = nonce_key

@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    # Creating a named tuple would resolve a lazy import, and load HTTP/2 before a gRPC client connects.
+    # A lazy import would be resolved as soon as a named tuple below is defined, so the HTTP/2 code would be
+    # loaded before any gRPC client connects.
     from rollbook_common.grpc.framing import GrpcCall
 
 
