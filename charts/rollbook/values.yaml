@@ -199,7 +199,7 @@ registry:
     size: ""
     # -- Retention policy for the PersistentVolumeClaims when the StatefulSet is deleted: `Retain` or `Delete`.
     whenDeleted: Retain
-  # -- Size limit of the `emptyDir` volume that holds a replica's snapshot and its local copy of etcd when persistence is disabled. If empty, it is 1Gi, plus three times `configs.maxSize` if configurations are enabled.
+  # -- Size limit of the `emptyDir` volume that holds a replica's snapshot and its local copy of the records in etcd when persistence is disabled. If empty, it is 1Gi, plus three times `configs.maxSize` if configurations are enabled.
   dataSizeLimit: ""
   # -- Resource requests and limits for each registry replica. A replica uses at most one CPU core. The memory limit is enough for a registry that has reached all of its default limits at the same time; see `docs/guides/sizing.md`.
   resources:
@@ -276,7 +276,7 @@ registry:
   priorityClassName: ""
 
 store:
-  # -- Require etcd when the registry has more than one replica. If you disable this and `registry.nacos.auth`, replicas can run without etcd, but any write of a durable record (a persistent instance, override, service setting, namespace, or user) returns 501.
+  # -- Require etcd when the registry has more than one replica. If you disable this and `registry.nacos.auth`, replicas with volumes can run without etcd, but any write of a durable record (a persistent instance, override, service setting, namespace, or user) returns 501.
   required: true
   encryption:
     # -- Name of a Secret that contains the keys that encrypt durable records and backups, one per line, each as printed by `openssl rand -base64 32`. If empty, records are stored in plaintext. See `docs/guides/encryption.md`.

@@ -30,7 +30,8 @@ def _check_storage_class(plan: Plan, cluster: Cluster) -> Iterator[Obstacle]:
     if values and not cluster.can_bind_classless_claims:
         yield Obstacle(
             "The cluster has no default StorageClass, so Rollbook cannot get a volume for its data. Set "
-            f"{' and '.join(sorted(values))} to one of the classes that `kubectl get storageclasses` lists."
+            f"{' and '.join(sorted(values))} to one of the classes that `kubectl get storageclasses` lists. "
+            "If it lists none, see docs/guides/storage-class.md."
         )
 
 
