@@ -230,7 +230,7 @@ def test_there_are_no_notes_if_all_limits_fit(render_notes, values):
     ("store", "small"),
     [
         ((NEW_VOLUME,), f"{REGISTRY_MEMORY}=1Gi"),
-        (EXTERNAL, "registry.dataSizeLimit=600Mi"),
+        ((*EXTERNAL, "configs.enabled=false"), "registry.dataSizeLimit=600Mi"),
         (BUNDLED, f"{REGISTRY_MEMORY}=1Gi"),
         (BUNDLED, "registry.dataSizeLimit=1Gi"),
     ],
