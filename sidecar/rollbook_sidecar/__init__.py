@@ -23,9 +23,11 @@ from rollbook_common.program.extras import check_extra_packages
 
 check_extra_packages("sidecar")
 
-# websockets imports importlib.metadata, which uses 0.4 MiB, but needs it only in a development build. Treat
-# the imports in that package's ``__init__`` and version modules as lazy.
+# Two libraries import modules that the sidecar never uses: websockets needs importlib.metadata only in a
+# development build, and structlog needs pickle only to serialize a logger. Loading the files that define
+# these two names while all imports are lazy saves about 0.7 MiB.
 _import_mode = sys.get_lazy_imports()
 sys.set_lazy_imports("all")
-importlib.import_module("websockets.version")
+_ = importlib.import_module("structlog").PrintLogger
+_ = importlib.import_module("websockets").__version__
 sys.set_lazy_imports(_import_mode)

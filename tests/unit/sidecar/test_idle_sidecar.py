@@ -11,6 +11,7 @@ LOADED_ON_DEMAND = (
     "hpack",
     "importlib.metadata",
     "kubernetes",
+    "pickle",
     "prometheus_client",
     "rollbook_common.configs",
     "rollbook_common.grpc",
