@@ -87,7 +87,7 @@ Argument: (list "1.5Gi" units), where units maps each suffix to its multiplier.
 {{- define "rollbook.preflightStore" -}}
 {{- $etcd := .Values.store.etcd -}}
 {{- if not (or .Values.registry.persistence.enabled .Values.etcd.enabled $etcd.endpoints) -}}
-{{- fail "\n\nThe registry needs a volume or etcd, but these values configure neither. Set registry.persistence.enabled=true, set etcd.enabled=true, or list the members of an external etcd in store.etcd.endpoints. If you are upgrading a single registry that has neither, first add its volume with commit 10b323bfc, as described in CHANGELOG.md." -}}
+{{- fail "\n\nThe registry needs a volume or etcd, but these values configure neither. Set registry.persistence.enabled=true, set etcd.enabled=true, or list the members of an external etcd in store.etcd.endpoints. If you are upgrading an installation that has neither, follow the steps in CHANGELOG.md. For a single registry, you must first add its volume with commit 10b323bfc." -}}
 {{- end -}}
 {{- if .Values.store.importSecret -}}
 {{- fail "\n\nstore.importSecret is no longer supported. Remove it from your values, or add --set store.importSecret= if you use --reuse-values. If you are upgrading a single registry that has neither a volume nor etcd, first add its volume with commit 10b323bfc, as described in CHANGELOG.md." -}}

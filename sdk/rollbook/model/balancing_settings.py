@@ -18,16 +18,14 @@ MAX_SLOW_START_SECONDS: Final = 3600.0
 STRATEGY_NAME_REGEX: Final = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
 _STRATEGY_NAME = re.compile(STRATEGY_NAME_REGEX)
 
-type _StrategyName = Annotated[
+_StrategyName = Annotated[
     str,
     msgspec.Meta(
         extra_json_schema={"pattern": f"^{STRATEGY_NAME_REGEX}$", "maxLength": MAX_STRATEGY_NAME_LENGTH}
     ),
 ]
-type _Share = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": 1})]
-type _Seconds = Annotated[
-    float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_SLOW_START_SECONDS})
-]
+_Share = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": 1})]
+_Seconds = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_SLOW_START_SECONDS})]
 
 
 class Balancing(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):

@@ -11,10 +11,10 @@ MIN_PROXY_TIMEOUT: Final = 0.1
 MAX_PROXY_TIMEOUT: Final = 24 * 3600.0
 MAX_PROXY_ATTEMPTS: Final = 10
 
-type _Timeout = Annotated[
+_Timeout = Annotated[
     float, msgspec.Meta(extra_json_schema={"minimum": MIN_PROXY_TIMEOUT, "maximum": MAX_PROXY_TIMEOUT})
 ]
-type _Attempts = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 1, "maximum": MAX_PROXY_ATTEMPTS})]
+_Attempts = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 1, "maximum": MAX_PROXY_ATTEMPTS})]
 
 
 class ProxySettings(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):

@@ -42,9 +42,7 @@ MAX_CHECK_PATH_LENGTH: Final = 1024
 CHECK_PATH_PATTERN: Final = r"/[!-\"$-~]*"
 _CHECK_PATH_REGEX = re.compile(CHECK_PATH_PATTERN)
 
-type _Threshold = Annotated[
-    int, msgspec.Meta(extra_json_schema={"minimum": 1, "maximum": MAX_CHECK_THRESHOLD})
-]
+_Threshold = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 1, "maximum": MAX_CHECK_THRESHOLD})]
 
 
 class Check(

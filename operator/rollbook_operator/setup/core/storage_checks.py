@@ -54,8 +54,8 @@ def _find_temporary_records(plan: Plan, cluster: Cluster) -> Obstacle | None:
     elif running.has_temporary_records:
         return Obstacle(
             "The running registry has neither a volume nor etcd, so this upgrade would lose its records. "
-            "First add its volume with commit 10b323bfc, as described in CHANGELOG.md, and then upgrade "
-            "again."
+            "First add its volume with commit 10b323bfc, using both the chart and the images of that "
+            "commit, as described in CHANGELOG.md. Then upgrade again."
         )
     elif running.find_secret("import") and not running.is_ready:
         return Obstacle(
