@@ -10,6 +10,7 @@ from tests.support.timeouts import TIMEOUT
 from rollbook import protocol
 from rollbook.client import Client
 from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.declarations.route_types import collect_routes
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
@@ -33,6 +34,12 @@ def ignore_stalls(registry):
     any time, which would delay the removal that a test waits for.
     """
     registry.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
+
+
+def remove_routes(monkeypatch, api_class):
+    """Make the registries that start afterward serve none of the routes of an API class."""
+    for route in collect_routes(object.__new__(api_class)):
+        monkeypatch.delattr(api_class, route.handler.__name__)
 
 
 def make_api_context(registry):

@@ -12,6 +12,7 @@ from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import remove_routes
 from tests.support.timeouts import TIMEOUT
 
 from rollbook.errors import Problem
@@ -40,7 +41,7 @@ async def test_gaps_fail_only_with_strict(registry):
 
 
 async def test_an_unavailable_report_leaves_security_unchecked(start, monkeypatch):
-    monkeypatch.setattr(InstallationApi, "routes", lambda _: [])
+    remove_routes(monkeypatch, InstallationApi)
     registry = await start()
     status, found = await doctor(registry)
     assert (status, found["security"]) == (0, "unchecked")

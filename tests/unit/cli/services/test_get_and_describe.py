@@ -9,6 +9,7 @@ import pytest
 import yaml
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.servers import remove_routes
 from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from rollbook_cli.services.get import Listing, _print_changes
@@ -125,7 +126,7 @@ async def test_down_service_is_shown_until_it_is_dismissed(cli, start, monkeypat
 
 
 async def test_registry_without_outages_still_lists_services(cli, start, monkeypatch):
-    monkeypatch.setattr(OutagesApi, "routes", lambda _: [])
+    remove_routes(monkeypatch, OutagesApi)
     registry = await start()
     await add(registry, "orders")
     for command in (("get", "services"), ("describe", "orders")):
