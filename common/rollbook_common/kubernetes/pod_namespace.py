@@ -12,6 +12,7 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.kubernetes.pod_service_and_ports import NAMESPACE
+from rollbook_common.kubernetes.pods import read_environment
 
 STARTED_IN: Final = "status.rollbook.io/namespace"
 """The annotation in which the webhook records the namespace of a pod that has no sidecar to remember it."""
@@ -46,5 +47,5 @@ def read_namespace_annotation(pod: Mapping[str, Any], name: str) -> str:
 def read_sidecar_environment(pod: Mapping[str, Any]) -> dict[str, str] | None:
     for container in (pod.get("spec") or {}).get("initContainers") or []:
         if container.get("name") == SIDECAR_CONTAINER:
-            return {item["name"]: item.get("value") or "" for item in container.get("env") or []}
+            return read_environment(container)
     return None

@@ -8,6 +8,7 @@ import msgspec
 
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.kubernetes.namespace_users import NamespaceUser
+from rollbook_common.kubernetes.pods import read_environment
 
 
 class Registry:
@@ -22,7 +23,7 @@ class Registry:
         self._pod = self._spec["template"]["spec"]
         # Admission webhooks add containers only to pods, so the registry is always the first.
         container = self._pod["containers"][0]
-        self.env = _read_env(container)
+        self.env = read_environment(container)
         self.arguments: list[str] = container["args"]
         self.flags = {
             name.removeprefix("--"): value
@@ -81,7 +82,7 @@ class Registry:
     @property
     def configured_etcd(self) -> tuple[str, str] | None:
         """The endpoints and prefix of etcd, even if only an init container uses it to move the records."""
-        for env in (self.env, *map(_read_env, self._pod.get("initContainers", ()))):
+        for env in (self.env, *map(read_environment, self._pod.get("initContainers", ()))):
             if "ROLLBOOK_ETCD_ENDPOINTS" in env:
                 return env["ROLLBOOK_ETCD_ENDPOINTS"], env["ROLLBOOK_ETCD_PREFIX"]
         return None
@@ -104,10 +105,6 @@ class Registry:
         return bool(self._status.get("readyReplicas"))
 
 
-def _read_env(container: Mapping[str, Any]) -> dict[str, str]:
-    return {variable["name"]: variable.get("value", "") for variable in container.get("env") or ()}
-
-
 def read_other_values(
     service: Mapping[str, Any], operator: Mapping[str, Any], webhook: Mapping[str, Any]
 ) -> dict[str, object]:
@@ -116,7 +113,7 @@ def read_other_values(
     def find_container(deployment: Mapping[str, Any]) -> Mapping[str, Any]:
         return dict(deployment["spec"]["template"]["spec"]["containers"][0]) if deployment else {}
 
-    servers = _read_env(find_container(webhook)).get("ROLLBOOK_REPLACED_NACOS_SERVERS")
+    servers = read_environment(find_container(webhook)).get("ROLLBOOK_REPLACED_NACOS_SERVERS")
     values = {
         "registry.service.type": service.get("spec", {}).get("type", "").removeprefix("ClusterIP"),
         "endpointSlices.enabled": "--endpoint-slices=true" in find_container(operator).get("args", ()),
