@@ -12,6 +12,7 @@ from aiohttp import web
 
 from rollbook import Client, __version__
 from rollbook.errors import Problem, bad_value
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_bridge.configs.sync import ConfigSync
 from rollbook_bridge.remote_is_self_check import check_sides_differ
 from rollbook_bridge.remote_namespace_check import find_unverified_namespaces
@@ -44,6 +45,7 @@ class BridgeApp:
         token_file = self._settings.token_file
         client = Client(
             *self._settings.registry,
+            namespace=DEFAULT_NAMESPACE,
             token=partial(read_token_file, token_file) if token_file else None,
             ssl=self._tls,
             http_port=self._settings.registry_http_port or None,

@@ -21,7 +21,7 @@ import structlog
 from rollbook import events
 from rollbook.client import Client
 from rollbook.model.cluster_claim import make_operator_lease_id
-from rollbook.model.identifiers import LeaseId
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, LeaseId
 from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_common.net.tls import make_tls_context_factory
@@ -197,12 +197,13 @@ class OperatorApp:
             tls = trusted.get_tls_context
             tasks["trusted CAs"] = trusted.keep_pods_updated
         lease = LeaseId(make_operator_lease_id(self._cluster_id, secrets.token_hex(8)))
-        client = Client(
-            *chosen.registry, token=token, ssl=tls, kind="operator", epoch=elector.epoch, lease=lease
+        connect = functools.partial(
+            Client, *chosen.registry, namespace=DEFAULT_NAMESPACE, token=token, ssl=tls
         )
+        client = connect(kind="operator", epoch=elector.epoch, lease=lease)
         # When the operator's session subscribes to a service, that service's drains wait for Ingress
         # controllers. Use a separate session for status reporting to avoid that delay.
-        status_client = Client(*chosen.registry, token=token, ssl=tls)
+        status_client = connect()
         event_recorder = EventRecorder(kube, instance=settings.read_pod_name())
         create_client = functools.partial(
             RegistryClient, port=chosen.registry_http_port, token=token, ssl_context=tls

@@ -28,6 +28,7 @@ from typing import Self
 
 from rollbook import balance, events, patterns, protocol, timeouts
 from rollbook._operator_calls import OperatorCalls
+from rollbook._own_namespace import OwnNamespace, read_kubernetes_namespace
 from rollbook._session.config_event_routing import ConfigTable
 from rollbook._session.connection import RegistryConnection, TlsContextSource, TokenSource
 from rollbook._session.core.state import SessionState
@@ -46,7 +47,7 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import check_config_tag, make_config_key
 from rollbook.model.identifiers import (
     DEFAULT_GROUP,
-    DEFAULT_NAMESPACE,
+    UNSET_NAMESPACE,
     LeaseId,
     ServiceKey,
     make_service_key,
@@ -66,6 +67,8 @@ class Client(OperatorCalls):
         addresses: Registry addresses in the form ``host``, ``host:port``, ``rollbook://host:port`` or, for
             TLS, ``rollbooks://host:port``. The default port is 7848. The client tries the addresses in turn,
             in a random order, and uses every IP address that a host name resolves to.
+        namespace: Rollbook namespace of the calls and entries that do not name one. Defaults to the variable
+            ``ROLLBOOK_NAMESPACE``, then to the pod's namespace, and to ``public`` outside Kubernetes.
         token: Function that is called on each connection attempt. It returns a token, ``NAME:PASSWORD`` for a
             registry with ``--auth users``, or ``None``. A slow function must be ``async``, or it will block
             the event loop. If it raises an exception, the connection attempt fails.
@@ -90,6 +93,7 @@ class Client(OperatorCalls):
     def __init__(
         self,
         *addresses: str,
+        namespace: str | None = None,
         token: TokenSource | None = None,
         ssl: TlsContextSource = None,
         http_port: int | None = None,
@@ -124,6 +128,9 @@ class Client(OperatorCalls):
             notify_event=self._on_connection_event,
             follows_splits=follows_splits,
         )
+        self._namespace = OwnNamespace(namespace)
+        if not self._namespace.name:
+            self._connection.handshake_headers[protocol.NAMESPACE_HEADER] = read_kubernetes_namespace()
         self._subscriptions = SubscriptionTable(self.session, self._make_surroundings, self._schedule_retry)
         self._configs = ConfigTable(self.session, self._schedule_retry, self._report_config_status)
         self._pending_answers: PendingRequests[int, protocol.Done] = PendingRequests()
@@ -281,8 +288,10 @@ class Client(OperatorCalls):
                 registered an entry, or the error with which the registry rejected an entry. In each case, the
                 call registers nothing.
         """
-        self._require_running()
-        refs = [e.ref for e in _check_local_entries(entries)]
+        _check_local_entries(entries)
+        await self._wait_for_namespace()
+        entries = tuple(map(self._namespace.fill, entries))
+        refs = [e.ref for e in entries]
         seen: set[EntryRef] = set()
         for ref in refs:
             if ref in self.session.entries or ref in seen:
@@ -305,7 +314,8 @@ class Client(OperatorCalls):
             Problem: 503 ``client_closed`` if the client is closed, 409 ``conflict`` if an entry is put again
                 before the confirmation, or the error with which the registry rejected the lease.
         """
-        self._require_running()
+        await self._wait_for_namespace()
+        refs = tuple(map(self._namespace.fill, refs))
         self.remove(*refs)
         await self._pending_removals.wait_for_all(
             {ref for ref in refs if ref in self.session.registrations.deregistering}
@@ -322,7 +332,7 @@ class Client(OperatorCalls):
             Problem: 400 ``bad_value`` if any entry is invalid. In that case, none of the entries is
                 registered.
         """
-        self._put_entries(_check_local_entries(entries))
+        self._namespace.fill_and_call(self._put_entries, _check_local_entries(entries))
 
     def _put_entries(self, entries: Sequence[Entry]) -> None:
         self._pending_removals.fail_requests(
@@ -334,6 +344,9 @@ class Client(OperatorCalls):
 
     def remove(self, *refs: EntryRef) -> None:
         """Remove entries without waiting. Use :meth:`deregister` to wait for the registry."""
+        self._namespace.fill_and_call(self._remove_entries, refs)
+
+    def _remove_entries(self, refs: Sequence[EntryRef]) -> None:
         self.session.remove_entries(refs)
         self._pending_confirmations.fail_requests(
             refs, Problem("unknown_instance", "the entry was removed before the registry confirmed it")
@@ -344,6 +357,9 @@ class Client(OperatorCalls):
 
     def set_down(self, *refs: EntryRef) -> None:
         """Report the given entries as unhealthy, and all other entries as healthy."""
+        self._namespace.fill_and_call(self._set_down_entries, refs)
+
+    def _set_down_entries(self, refs: Sequence[EntryRef]) -> None:
         self.session.set_down_entries(refs, self._clock())
         self._send_and_dispatch()
 
@@ -354,7 +370,8 @@ class Client(OperatorCalls):
             Problem: 404 ``unknown_instance`` if an entry was never put or has been removed, or the error with
                 which the registry rejected an entry.
         """
-        self._require_running()
+        await self._wait_for_namespace()
+        refs = tuple(map(self._namespace.fill, refs))
         session = self.session
         for ref in refs:
             if ref not in session.entries:
@@ -373,7 +390,7 @@ class Client(OperatorCalls):
         self,
         service: str,
         *,
-        namespace: str = DEFAULT_NAMESPACE,
+        namespace: str = UNSET_NAMESPACE,
         group: str = DEFAULT_GROUP,
         strategy: Strategy | Balancing | str | None = None,
     ) -> Subscription:
@@ -393,8 +410,8 @@ class Client(OperatorCalls):
             Problem: 400 ``bad_value`` if an argument is invalid, 503 ``client_closed`` if the client is
                 closed, or an error from the registry, such as 429 ``limit_reached``.
         """
-        self._require_running()
-        key = make_service_key(service, namespace=namespace, group=group)
+        await self._wait_for_namespace()
+        key = make_service_key(service, namespace=self._namespace.resolve(namespace), group=group)
         subscription, state = subscribed = self._subscribe_service(key, strategy)
         state.first_list_waiters += 1
         try:
@@ -422,7 +439,7 @@ class Client(OperatorCalls):
         """
         if self._closed:
             raise _client_closed_problem()
-        subscribed = self._subscribe_service(service, strategy)
+        subscribed = self._subscribe_service(self._namespace.fill(service), strategy)
         subscribed.state.is_wanted = True
         return subscribed.subscription
 
@@ -431,6 +448,7 @@ class Client(OperatorCalls):
 
         The instance list continues to be updated if the service matches a subscribed pattern.
         """
+        service = self._namespace.fill(service)
         subscribed = self._subscriptions.services.get(service)
         if subscribed is not None:
             subscribed.state.is_wanted = False
@@ -439,7 +457,7 @@ class Client(OperatorCalls):
             self._send_and_dispatch()
 
     async def subscribe_matching(
-        self, pattern: str, *, namespace: str = DEFAULT_NAMESPACE, group: str = DEFAULT_GROUP
+        self, pattern: str, *, namespace: str = UNSET_NAMESPACE, group: str = DEFAULT_GROUP
     ) -> Matching:
         """Subscribe to all services that match a pattern, and wait for their instance lists.
 
@@ -458,8 +476,10 @@ class Client(OperatorCalls):
             Problem: 400 ``bad_value`` if an argument is invalid, 429 ``limit_reached`` if the session has too
                 many patterns or services, or 503 ``client_closed`` if the client is closed.
         """
-        self._require_running()
-        valid_pattern = patterns.make_pattern(pattern, namespace=namespace, group=group)
+        await self._wait_for_namespace()
+        valid_pattern = patterns.make_pattern(
+            pattern, namespace=self._namespace.resolve(namespace), group=group
+        )
         matching, state = subscribed = self._subscribe_pattern(valid_pattern)
         state.first_list_waiters += 1
         try:
@@ -492,12 +512,13 @@ class Client(OperatorCalls):
         """
         if self._closed:
             raise _client_closed_problem()
-        subscribed = self._subscribe_pattern(pattern)
+        subscribed = self._subscribe_pattern(self._namespace.fill(pattern))
         subscribed.state.is_wanted = True
         return subscribed.matching
 
     def unfollow_matching(self, pattern: Pattern) -> None:
         """Unsubscribe from a pattern. Services subscribed to by name or by another pattern are kept."""
+        pattern = self._namespace.fill(pattern)
         if pattern in self._subscriptions.patterns:
             self._subscriptions.end_pattern(pattern)
             self.session.subscriptions.unfollow_pattern(pattern)
@@ -506,7 +527,7 @@ class Client(OperatorCalls):
 
     def refresh(self, service: ServiceKey) -> None:
         """Compare the digest of a cached instance list with the registry's, and reload it if they differ."""
-        self.session.subscriptions.refresh_list(service)
+        self.session.subscriptions.refresh_list(self._namespace.fill(service))
         self._send_and_dispatch()
 
     @contextlib.asynccontextmanager
@@ -514,7 +535,7 @@ class Client(OperatorCalls):
         self,
         data_id: str,
         *,
-        namespace: str = DEFAULT_NAMESPACE,
+        namespace: str = UNSET_NAMESPACE,
         group: str = DEFAULT_GROUP,
         tag: str = "",
     ) -> AsyncIterator[ConfigSubscription]:
@@ -542,8 +563,8 @@ class Client(OperatorCalls):
                 if access is denied, 501 ``not_supported`` if the registry does not serve configurations, or
                 503 ``client_closed`` if the client is closed.
         """
-        self._require_running()
-        ref = _make_config_ref(data_id, namespace, group, tag)
+        await self._wait_for_namespace()
+        ref = _make_config_ref(data_id, self._namespace.resolve(namespace), group, tag)
         shared = self._configs.get_or_add(ref)
         shared.users += 1
         try:
@@ -559,7 +580,7 @@ class Client(OperatorCalls):
         self,
         data_id: str,
         *,
-        namespace: str = DEFAULT_NAMESPACE,
+        namespace: str = UNSET_NAMESPACE,
         group: str = DEFAULT_GROUP,
         tag: str = "",
         known: ConfigVersion | None = None,
@@ -578,10 +599,13 @@ class Client(OperatorCalls):
         Raises:
             Problem: 400 ``bad_value`` if an argument is invalid, or 503 ``client_closed`` if the client is
                 closed.
+            RuntimeError: If ``namespace`` is omitted in a pod that learns its namespace from the registry,
+                and the client has not connected yet.
         """
         if self._closed:
             raise _client_closed_problem()
-        shared = self._configs.get_or_add(_make_config_ref(data_id, namespace, group, tag), known)
+        ref = _make_config_ref(data_id, self._namespace.resolve(namespace), group, tag)
+        shared = self._configs.get_or_add(ref, known)
         shared.is_followed = True
         self._send_and_dispatch()
         return ConfigSubscription(shared)
@@ -596,7 +620,7 @@ class Client(OperatorCalls):
         data_id: str,
         text: str | bytes,
         *,
-        namespace: str = DEFAULT_NAMESPACE,
+        namespace: str = UNSET_NAMESPACE,
         group: str = DEFAULT_GROUP,
         format: str = "",  # noqa: A002  # matches ConfigVersion.format
         expected_md5: str | None = None,
@@ -622,7 +646,8 @@ class Client(OperatorCalls):
                 400 ``bad_value``, 403 ``forbidden``, 413 ``too_large``, and 503 ``registry_unreachable``,
                 ``store_unavailable`` or ``client_closed``.
         """
-        key = make_config_key(data_id, namespace=namespace, group=group)
+        await self._wait_for_namespace()
+        key = make_config_key(data_id, namespace=self._namespace.resolve(namespace), group=group)
         content = check_config_content(
             text.encode(errors="surrogatepass") if isinstance(text, str) else text, "text"
         )
@@ -640,7 +665,7 @@ class Client(OperatorCalls):
         self,
         data_id: str,
         *,
-        namespace: str = DEFAULT_NAMESPACE,
+        namespace: str = UNSET_NAMESPACE,
         group: str = DEFAULT_GROUP,
         expected_md5: str | None = None,
     ) -> bool:
@@ -657,7 +682,8 @@ class Client(OperatorCalls):
         Raises:
             Problem: The same errors as :meth:`publish_config`.
         """
-        key = make_config_key(data_id, namespace=namespace, group=group)
+        await self._wait_for_namespace()
+        key = make_config_key(data_id, namespace=self._namespace.resolve(namespace), group=group)
         await self.wait_connected()
         return await http_requests.delete_config(
             self._connection, self._get_http_urls(), key, expected_md5=expected_md5
@@ -686,7 +712,7 @@ class Client(OperatorCalls):
         self._send_and_dispatch()
 
     async def services(
-        self, *, namespace: str = DEFAULT_NAMESPACE, group: str | None = None
+        self, *, namespace: str = UNSET_NAMESPACE, group: str | None = None
     ) -> list[ServiceCount]:
         """List the services in a namespace, with their instance counts.
 
@@ -701,7 +727,8 @@ class Client(OperatorCalls):
             Problem: 400 ``bad_value`` if an argument is invalid, 503 ``registry_unreachable`` if the HTTP API
                 cannot be reached, or 503 ``client_closed`` if the client is closed.
         """
-        identifiers.check_namespace(namespace)
+        await self._wait_for_namespace()
+        namespace = identifiers.check_namespace(self._namespace.resolve(namespace))
         if group is not None:
             identifiers.check_group(group)
         await self.wait_connected()
@@ -734,8 +761,15 @@ class Client(OperatorCalls):
                 503 ``client_closed`` if the client is closed.
         """
         self._require_running()
+        if self._namespace.name:  # Otherwise, the client has never connected, so the request fails.
+            services = tuple(map(self._namespace.fill, services))
         done = await self._wait_for_answer(self.session.request_barrier(services, timeout))
         return done.complete
+
+    async def _wait_for_namespace(self) -> None:
+        self._require_running()
+        if not self._namespace.name:
+            await self.wait_connected()
 
     def _require_running(self) -> None:
         if self._closed:
@@ -798,6 +832,8 @@ class Client(OperatorCalls):
             self._connection.state_changes.notify_waiters()
 
     def _on_connection_event(self, event: events.Event) -> None:
+        if isinstance(event, events.Connected):
+            self._namespace.accept_offer(self._connection.offered_namespace)
         self._connection_events.append(event)
         self._deliver_events()
 

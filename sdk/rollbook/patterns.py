@@ -14,6 +14,7 @@ from rollbook.model.identifiers import (
     DEFAULT_NAMESPACE,
     MAX_NAME_LENGTH,
     MAX_NAMESPACE_LENGTH,
+    UNSET_NAMESPACE,
     ServiceKey,
     check_group,
     check_namespace,
@@ -75,7 +76,7 @@ def check_name_pattern(pattern: str, field: str, max_name_length: int) -> str:
 class Pattern(NamedTuple):
     """A pattern that selects services in one namespace by group and name."""
 
-    namespace: str = DEFAULT_NAMESPACE
+    namespace: str = UNSET_NAMESPACE
     group: str = DEFAULT_GROUP
     service: str = WILDCARD
 

@@ -50,6 +50,9 @@ To check that a port belongs to the same installation, call ``GET /cluster`` on 
 ``boot`` fields of the response.
 """
 
+NAMESPACE_HEADER: Final = "X-Rollbook-Pod-Namespace"
+"""Carries a pod's Kubernetes namespace in the handshake, and its Rollbook namespace in the response."""
+
 CLIENT_HEADER: Final = "X-Rollbook-Client"
 """Describes the client in the handshake, in the format of a URL query. Unknown fields are ignored.
 

@@ -75,7 +75,9 @@ class Sidecar:
         self.hooks_port = 0
         self._token = _make_token_reader(settings.token_file) if settings.token_file else None
         self._tls = make_tls_context_factory(settings.registry_ca, "--registry-ca")
-        self.client = Client(*settings.registry, token=self._token, ssl=self._tls, rng=rng)
+        self.client = Client(
+            *settings.registry, namespace=settings.namespace, token=self._token, ssl=self._tls, rng=rng
+        )
         has_check = settings_formats.parse_health_check(settings.health_check).kind != "none"
         check_time = settings.check_failures * settings.check_interval + settings.check_timeout
         started_at = time.monotonic()
@@ -190,7 +192,7 @@ class Sidecar:
         watches = TargetWatches(
             client=self.client,
             cache=self.cache,
-            home_namespace=self.settings.home_namespace,
+            default_namespace=self.settings.namespace,
             default_balancing=self.settings.default_balancing,
             detect_zone=lambda: self._zone_detector.detect_zone(self.cache),
         )
@@ -208,7 +210,7 @@ class Sidecar:
             self.cache,
             self.registrar,
             self.metrics,
-            home_namespace=settings.home_namespace,
+            default_namespace=settings.namespace,
             open_configs=self.open_configs_for_lookups,
             describe_configs=lambda: self.configs.describe_state() if self.configs is not None else {},
             xds_bootstrap=xds_bootstrap,

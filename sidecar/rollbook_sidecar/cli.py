@@ -28,10 +28,12 @@ Many systems default to a soft limit of 1024, but allow a process to raise it.
 
 
 OPTION_GROUPS: Final = (
-    OptionGroup("Registry connection", common="--registry --token-file", advanced="--registry-ca"),
+    OptionGroup(
+        "Registry connection", common="--registry --token-file --namespace", advanced="--registry-ca"
+    ),
     OptionGroup(
         "Registration",
-        common="--service --ports --ip --namespace --group --metadata",
+        common="--service --ports --ip --group --metadata",
         advanced="--cluster --weight --instance-id --preferred-networks --owner --pod-name --node-name",
     ),
     OptionGroup(
@@ -42,7 +44,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Lookups",
         common="--lookup-port --subscribe --cache-dir",
-        advanced="--lookup-host --home-namespace --max-services --first-lookup-timeout",
+        advanced="--lookup-host --max-services --first-lookup-timeout",
     ),
     OptionGroup(
         "Configurations",

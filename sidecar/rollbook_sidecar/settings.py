@@ -116,12 +116,6 @@ class SidecarSettings(SidecarTuning):
         help="Let the relayed application publish Dubbo's metadata. The webhook sets this option.",
         hidden=True,
     )
-    nacos_namespace: str = setting(
-        "",
-        "Rollbook namespace for relayed Nacos requests that use the default namespace. The webhook sets this "
-        "option.",
-        hidden=True,
-    )
     nacos_spring: bool = setting(
         default=False,
         help="Ask for instance lists that make Spring follow traffic splits. The webhook sets this option.",
@@ -144,7 +138,12 @@ class SidecarSettings(SidecarTuning):
         "connections to them. The webhook sets this option.",
         hidden=True,
     )
-    namespace: str = setting(DEFAULT_NAMESPACE, "Rollbook namespace to register the application in.")
+    namespace: str = setting(
+        DEFAULT_NAMESPACE,
+        "Rollbook namespace in which the sidecar registers the application, finds services, and reads "
+        "configurations. A request can name another namespace.",
+    )
+    home_namespace: str = setting("", "Accepted only if it equals --namespace.", hidden=True)
     group: str = setting(DEFAULT_GROUP, "Group to register the application in.")
     cluster: str = setting(
         DEFAULT_CLUSTER, "Instance cluster of the application, usually its availability zone."
@@ -215,9 +214,6 @@ class SidecarSettings(SidecarTuning):
         minimum=0,
         maximum=MAX_TIMING,
         formula="Use at least twice --unhealthy-after.",
-    )
-    home_namespace: str = setting(
-        DEFAULT_NAMESPACE, "Default Rollbook namespace for lookups, --subscribe and --configs."
     )
     subscribe: tuple[str, ...] = setting(
         (),
@@ -347,12 +343,15 @@ class SidecarSettings(SidecarTuning):
     def __post_init__(self) -> None:
         check_registry_addresses(self.registry, "--registry")
         make_tls_context_factory(self.registry_ca, "--registry-ca")
+        identifiers.check_namespace(self.namespace, "--namespace")
+        if self.home_namespace not in {"", self.namespace}:
+            accepted = f"omitted or equal to --namespace ({self.namespace}), which also applies to lookups"
+            raise bad_value("--home-namespace", self.home_namespace, accepted)
         self._check_listen_addresses()
         self._check_registration_options()
         self._check_config_options()
         self._check_dns_options()
         check_strategy(self.strategy, "--strategy")
-        identifiers.check_namespace(self.home_namespace, "--home-namespace")
         if len(set(self.subscribed_services)) > self.max_services:
             raise bad_size(
                 "--subscribe", f"{len(self.subscribe)} services", "a list no longer than --max-services"
@@ -361,8 +360,7 @@ class SidecarSettings(SidecarTuning):
     @property
     def subscribed_services(self) -> list[ServiceKey]:
         return [
-            settings_formats.parse_service(item, "--subscribe", self.home_namespace)
-            for item in self.subscribe
+            settings_formats.parse_service(item, "--subscribe", self.namespace) for item in self.subscribe
         ]
 
     @property
@@ -374,7 +372,7 @@ class SidecarSettings(SidecarTuning):
     def config_files(self) -> tuple[ConfigFile, ...]:
         if not self.configs:
             return ()
-        return parse_config_files(",".join(self.configs), "--configs", self.home_namespace)
+        return parse_config_files(",".join(self.configs), "--configs", self.namespace)
 
     @property
     def default_balancing(self) -> Balancing:

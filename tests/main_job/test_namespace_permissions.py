@@ -20,7 +20,7 @@ async def scene(launcher, tmp_path):
 
 @pytest.mark.parametrize("is_restricted", [False, True])
 async def test_an_error_names_another_namespace_only_if_the_pod_can_see_the_service(scene, is_restricted):
-    await scene.start(variables={"HOME_NAMESPACE": "shop"})
+    await scene.start(variables={"NAMESPACE": "shop"})
     scene.registry.core.complete_initial_sync()
     instance = json.dumps({"ip": "127.0.0.9", "port": 1})
     await scene.as_operator("POST", "/services/ledger/instances?namespace=bank", instance)

@@ -114,7 +114,7 @@ def make_client_settings(
     except Problem as problem:
         raise click.UsageError(problem.detail) from None
     # In a sidecar's container, commands see what the application sees.
-    chosen = os.environ.get("ROLLBOOK_HOME_NAMESPACE") if namespace is None else namespace
+    chosen = (os.environ.get("ROLLBOOK_NAMESPACE") or None) if namespace is None else namespace
     return {
         "tls": make_tls_context() if make_tls_context is not None else True,
         "address": at,

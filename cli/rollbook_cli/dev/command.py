@@ -70,7 +70,8 @@ def run_dev(context: click.Context, /, **options: Any) -> None:
 
         rollbook dev --name orders -- python3 -m http.server {port}
 
-    The application also receives the sidecar's URL in ROLLBOOK_SIDECAR and the registry's URL in ROLLBOOK_AT.
+    The application also receives the sidecar's URL in ROLLBOOK_SIDECAR, the registry's URL in ROLLBOOK_AT,
+    and its namespace in ROLLBOOK_NAMESPACE.
 
     To use an existing registry instead of starting one, pass --at. To attach to an application that is
     already running, omit COMMAND and pass --port.

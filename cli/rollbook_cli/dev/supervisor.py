@@ -187,7 +187,7 @@ class DevSession:
         name = f"{options.name}{suffix}"
         registration: dict[str, object] = {}
         if port:
-            registration = {"service": options.name, "ports": port, "instance_id": name, **self._scope}
+            registration = {"service": options.name, "ports": port, "instance_id": name}
         if is_loopback_host(urlsplit(self._registry_url).hostname or ""):
             registration["ip"] = LOOPBACK
         reporter = _InstanceReporter(name, port, self._report_log)
@@ -198,7 +198,7 @@ class DevSession:
                 "registry": self._sidecar_registry,
                 "lookup_port": self._sidecar_port if number == 1 else 0,
                 "hooks_port": 0,
-                "home_namespace": self._scope["namespace"],
+                **self._scope,
                 **options.credentials,
                 **registration,
             },
@@ -218,6 +218,7 @@ class DevSession:
                 "ROLLBOOK_SIDECAR": sidecar_url,
                 "ROLLBOOK_AT": self._registry_url,
                 "ROLLBOOK_REGISTRY": self._sidecar_registry,
+                "ROLLBOOK_NAMESPACE": self._scope["namespace"],
             },
             self._guard,
             reads_input=options.instances == 1,

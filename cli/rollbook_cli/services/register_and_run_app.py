@@ -191,6 +191,7 @@ def _make_client(api: ApiClient, address: str) -> Client:
     saved = context.obj["token"] if address == make_session_address(api.url) else ""
     return Client(
         address,
+        namespace=api.scope["namespace"],
         # Pass a callable so that the file is read again, because Kubernetes rotates service account tokens.
         token=partial(read_token_file, token_file) if token_file is not None else lambda: saved or None,
         ssl=tls if isinstance(tls, ssl.SSLContext) else None,

@@ -30,7 +30,7 @@ from rollbook.net.outage_causes import OutageCauses
 from rollbook.net.registry_address import make_authorization_header
 from rollbook.net.tls_context import choose_system_context
 from rollbook.net.websocket import ClientWebSocket
-from rollbook.protocol import BOOT_HEADER, CLIENT_HEADER, FOLLOWS_SPLITS_HEADER, FrameCodec
+from rollbook.protocol import BOOT_HEADER, CLIENT_HEADER, FOLLOWS_SPLITS_HEADER, NAMESPACE_HEADER, FrameCodec
 
 type TokenSource = Callable[[], str | Awaitable[str | None] | None]
 
@@ -85,7 +85,7 @@ class RegistryConnection:
         self._clock = clock
         self._deliver_events = deliver_events
         self._notify_event = notify_event
-        self._handshake_headers = {FOLLOWS_SPLITS_HEADER: "true" if follows_splits else "false"}
+        self.handshake_headers = {FOLLOWS_SPLITS_HEADER: "true" if follows_splits else "false"}
         self.client_fields: dict[str, str | Callable[[], str]] = {"process": secrets.token_hex(16)}
         self._has_frames = asyncio.Event()
         self._fast_reconnect = asyncio.Event()
@@ -97,6 +97,7 @@ class RegistryConnection:
         self.last_heard = 0.0
         self.peer = ""
         self.peer_boot = ""
+        self.offered_namespace = ""
         self.last_error = ""
         self.last_http_status: int | None = None
 
@@ -194,7 +195,7 @@ class RegistryConnection:
 
     async def _open_websocket(self, url: str) -> ClientWebSocket:
         fields = {name: value() if callable(value) else value for name, value in self.client_fields.items()}
-        headers = self._handshake_headers | {CLIENT_HEADER: urlencode(fields)}
+        headers = self.handshake_headers | {CLIENT_HEADER: urlencode(fields)}
         return await websocket.connect_websocket(
             url,
             subprotocol=self._codec.subprotocol,
@@ -235,6 +236,7 @@ class RegistryConnection:
         self._session.on_connected(self._clock())
         self.last_heard = self._clock()
         self.peer_boot = ws.response_headers.get(BOOT_HEADER.lower(), "")
+        self.offered_namespace = ws.response_headers.get(NAMESPACE_HEADER.lower(), "")
         self.is_connected = True
         self._fast_reconnect.clear()
         log.info("connected to %s", self.peer)

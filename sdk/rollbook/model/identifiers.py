@@ -28,6 +28,12 @@ InstanceKey = NewType("InstanceKey", str)
 """Identifies an instance within its service as ``ip:port:cluster``, followed by ``:owner`` for a pod."""
 
 DEFAULT_NAMESPACE: Final = "public"
+UNSET_NAMESPACE: Final = DEFAULT_NAMESPACE.encode().decode()
+"""The default value of a namespace that a `Client` replaces with its own.
+
+It equals ``public``, because that is what an omitted namespace means in a message or a stored record. It is a
+separate object, so that ``is`` can tell it from a ``public`` that a program has chosen.
+"""
 DEFAULT_GROUP: Final = "DEFAULT_GROUP"
 DEFAULT_CLUSTER: Final = "DEFAULT"
 
@@ -97,6 +103,12 @@ def intern_service_key(namespace: str, group: str, name: str) -> ServiceKey:
     return ServiceKey(sys.intern(namespace), sys.intern(group), sys.intern(name))
 
 
+@cache_names(maxsize=16_384)
+def intern_unset_service_key(group: str, name: str) -> ServiceKey:
+    """Return a shared key object that keeps `UNSET_NAMESPACE`, which `intern_service_key` would lose."""
+    return ServiceKey(UNSET_NAMESPACE, sys.intern(group), sys.intern(name))
+
+
 def fold_service_key(namespace: str, group: str, name: str) -> ServiceKey:
     """Return a key for comparisons that ignore case. For most services, it equals the original key."""
     return ServiceKey(namespace.lower(), group.upper(), name.lower())
@@ -108,7 +120,8 @@ def check_namespace(value: str, field: str = "namespace") -> str:
         raise bad_value(
             field, value, Phrase("1 to %(limit)s letters, digits, '-' or '_'", limit=MAX_NAMESPACE_LENGTH)
         )
-    return value
+    # The cache must not return UNSET_NAMESPACE to a later caller that passes "public".
+    return DEFAULT_NAMESPACE if value is UNSET_NAMESPACE else value
 
 
 @functools.lru_cache(maxsize=1024)

@@ -15,7 +15,7 @@ from rollbook.model import identifiers, limits
 from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
-    DEFAULT_NAMESPACE,
+    UNSET_NAMESPACE,
     InstanceKey,
     ServiceKey,
 )
@@ -50,7 +50,7 @@ class EntryRef(
     service: str
     ip: str
     port: int
-    namespace: str = DEFAULT_NAMESPACE
+    namespace: str = UNSET_NAMESPACE
     group: str = DEFAULT_GROUP
     cluster: str = DEFAULT_CLUSTER
     owner: str = ""
@@ -58,6 +58,8 @@ class EntryRef(
     @property
     def service_key(self) -> ServiceKey:
         """The key of the service that the entry belongs to."""
+        if self.namespace is UNSET_NAMESPACE:
+            return identifiers.intern_unset_service_key(self.group, self.service)
         return identifiers.intern_service_key(self.namespace, self.group, self.service)
 
     @property
@@ -77,6 +79,7 @@ class Entry(
         service: Service name.
         ip: IP address or host name.
         port: Port number, from 1 to 65535.
+        namespace: Rollbook namespace. If you omit it, a client registers the entry in its own namespace.
         cluster: Instance cluster, usually an availability zone.
         weight: Relative share of traffic, from 0 to 10000. An instance with weight 0 receives no traffic.
         enabled: Whether the instance is allowed to receive traffic.
@@ -96,7 +99,7 @@ class Entry(
     service: str
     ip: str
     port: int
-    namespace: str = DEFAULT_NAMESPACE
+    namespace: str = UNSET_NAMESPACE
     group: str = DEFAULT_GROUP
     cluster: str = DEFAULT_CLUSTER
     weight: float = 1.0
@@ -114,6 +117,8 @@ class Entry(
     @property
     def service_key(self) -> ServiceKey:
         """The key of the service that the entry belongs to."""
+        if self.namespace is UNSET_NAMESPACE:
+            return identifiers.intern_unset_service_key(self.group, self.service)
         return identifiers.intern_service_key(self.namespace, self.group, self.service)
 
     @property

@@ -88,7 +88,7 @@ class LookupApi:
         registrar: Registrar,
         metrics: SidecarMetrics,
         *,
-        home_namespace: str,
+        default_namespace: str,
         open_configs: Callable[[], ConfigLookups],
         describe_configs: Callable[[], dict[str, Any]],
         xds_bootstrap: str = "",
@@ -100,7 +100,7 @@ class LookupApi:
         self._xds_bootstrap = xds_bootstrap
         self._registrar = registrar
         self._metrics = metrics
-        self._home_namespace = home_namespace
+        self._default_namespace = default_namespace
         self._query_by_url: dict[str, ListQuery | PickQuery] = {}
         self._cached_query_bytes = 0
 
@@ -122,7 +122,7 @@ class LookupApi:
         path, _, query = rest.partition("?")
         pairs = parse_qsl(query, keep_blank_values=True)
         if namespace or all(name != "namespace" for name, _ in pairs):
-            pairs.append(("namespace", namespace or self._home_namespace))
+            pairs.append(("namespace", namespace or self._default_namespace))
         response: PendingResponse
         match method, path.split("/")[1:]:
             case "GET" | "HEAD", ["services", name] if name:

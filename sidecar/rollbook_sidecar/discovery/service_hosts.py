@@ -5,10 +5,10 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
 
 
-def parse_service_host(host: str, home_namespace: str) -> ServiceKey:
+def parse_service_host(host: str, default_namespace: str) -> ServiceKey:
     """Return the service for a host name that ends with ``.rollbook``."""
     name = host[: -len(SERVICE_HOST_SUFFIX)]
-    name, namespace = _split_host_suffix(name, "ns", home_namespace)
+    name, namespace = _split_host_suffix(name, "ns", default_namespace)
     name, group = _split_host_suffix(name, "group", identifiers.DEFAULT_GROUP)
     return identifiers.make_service_key(name, namespace=namespace, group=group)
 

@@ -50,7 +50,7 @@ class DnsServer:
     ) -> None:
         self._address = settings.dns_host, settings.dns_port
         self._max_addresses = settings.dns_max_addresses
-        self._zone = Zone(settings.dns_domain, settings.home_namespace)
+        self._zone = Zone(settings.dns_domain, settings.namespace)
         self._finder = ServiceFinder(client, cache, timeout=max(1.0, settings.first_lookup_timeout))
         self._records: weakref.WeakKeyDictionary[ListSnapshot, dict[int, RecordSet]] = (
             weakref.WeakKeyDictionary()

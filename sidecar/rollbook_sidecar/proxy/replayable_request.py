@@ -81,13 +81,15 @@ class UpstreamRequest:
         "response_timeout", "service", "target", "websocket", "winner_started_at",
     )  # fmt: skip
 
-    def __init__(self, request: web.BaseRequest, allowed_hosts: Collection[str], home_namespace: str) -> None:
+    def __init__(
+        self, request: web.BaseRequest, allowed_hosts: Collection[str], default_namespace: str
+    ) -> None:
         method = request.method
         self.request = request
         self.client = cast("SidecarAiohttpConnection", get_request_protocol(request))
         self.connections: dict[UpstreamConnection, Instance] = {}
         self.target: RequestTarget = request_target.parse_request_target(
-            method, request.raw_path, home_namespace
+            method, request.raw_path, default_namespace
         )
         self.service = self.target.service
         lines, values = headers.filter_headers(request.raw_headers)

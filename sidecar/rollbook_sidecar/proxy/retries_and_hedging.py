@@ -95,7 +95,7 @@ class ProxyHandler:
     async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
         upstream: UpstreamService | None = None
         try:
-            proxied = UpstreamRequest(request, self._allowed_hosts, self._settings.home_namespace)
+            proxied = UpstreamRequest(request, self._allowed_hosts, self._settings.namespace)
             if proxied.is_last_hop:
                 return web.Response(headers={"Allow": "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"})
             service = proxied.service

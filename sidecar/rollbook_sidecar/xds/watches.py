@@ -67,13 +67,13 @@ class TargetWatches:
         *,
         client: Client,
         cache: ServiceCache,
-        home_namespace: str,
+        default_namespace: str,
         default_balancing: Balancing,
         detect_zone: Callable[[], str | None],
     ) -> None:
         self.by_name: dict[str, TargetWatch] = {}
         self.update_count = self.rejection_count = self.timeout_count = 0
-        self._home_namespace = home_namespace
+        self._default_namespace = default_namespace
         self._default_balancing = default_balancing
         self._cache = cache
         self._detect_zone = detect_zone
@@ -94,7 +94,7 @@ class TargetWatches:
             watch = self.by_name[name] = TargetWatch(name)
             host = name if name.lower().endswith(SERVICE_HOST_SUFFIX) else name + SERVICE_HOST_SUFFIX
             try:
-                watch.service = parse_service_host(host, self._home_namespace)
+                watch.service = parse_service_host(host, self._default_namespace)
             except Problem as problem:
                 self._fail_calls(watch, problem)
             else:

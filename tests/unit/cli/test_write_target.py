@@ -22,8 +22,7 @@ def write_manifest(path, **fields):
 def install(start, cli, tmp_path, monkeypatch):
     """Return a function that starts a registry with the service ``orders`` in the namespace ``shop``."""
     monkeypatch.chdir(tmp_path)
-    for name in ("ROLLBOOK_NAMESPACE", "ROLLBOOK_HOME_NAMESPACE"):
-        monkeypatch.delenv(name, raising=False)
+    monkeypatch.delenv("ROLLBOOK_NAMESPACE", raising=False)
     (tmp_path / "app.yaml").write_text("a: 1")
     write_manifest(tmp_path / "instance.yaml")
 
@@ -77,7 +76,7 @@ async def test_a_manifest_or_the_environment_can_choose_the_namespace(install, c
     write_manifest(tmp_path / "instance.yaml", namespace="public")
     await cli("apply", "-f", "instance.yaml")
     assert "port: 2" in await export_records(cli, "public")
-    monkeypatch.setenv("ROLLBOOK_HOME_NAMESPACE", "shop")
+    monkeypatch.setenv("ROLLBOOK_NAMESPACE", "shop")
     await cli("register", "orders", "127.0.0.1:3")
     assert "port: 3" in await export_records(cli, "shop")
 

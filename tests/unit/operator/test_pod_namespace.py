@@ -64,7 +64,13 @@ def test_a_pod_keeps_its_namespace_when_the_rules_change(annotations, rules, cho
     for later in (rules, OWN, NO_RULES, parse_rules("*=other/*")):
         assert choose_pod_namespace(pod, later) == expected
     if annotations is not WITHOUT_SIDECAR:
-        assert env_of(pod).get("ROLLBOOK_HOME_NAMESPACE", "public") == expected
+        for name in ("ROLLBOOK_NAMESPACE", "ROLLBOOK_HOME_NAMESPACE"):
+            assert env_of(pod).get(name, "public") == expected
+        # The previous release set ROLLBOOK_NAMESPACE only for a sidecar that registers a service.
+        if annotations is not REGISTERED:
+            sidecar = pod["spec"]["initContainers"][0]
+            sidecar["env"] = [each for each in sidecar["env"] if each["name"] != "ROLLBOOK_NAMESPACE"]
+            assert choose_pod_namespace(pod, parse_rules("*=other/*")) == expected
 
 
 @pytest.mark.parametrize("annotations", KINDS.values(), ids=KINDS)
@@ -81,7 +87,7 @@ def test_the_annotation_applies_to_everything_that_the_pod_does():
     sidecar, application = env_of(pod), read_application_variables(pod)
     for name in ("NAMESPACE", "HOME_NAMESPACE", "NACOS_NAMESPACE"):
         assert sidecar[f"ROLLBOOK_{name}"] == "staging"
-    # The sidecar looks for the files in its home namespace.
+    # The sidecar looks for the files in its own namespace.
     assert sidecar["ROLLBOOK_CONFIGS"] == "app.yaml"
     for client in ("DISCOVERY", "CONFIG"):
         assert application[f"SPRING_CLOUD_NACOS_{client}_NAMESPACE"] == "staging"

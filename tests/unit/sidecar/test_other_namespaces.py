@@ -39,7 +39,7 @@ async def serve(registry):
 
 @pytest.fixture
 async def caller(run, registry):
-    async with run(registry.address, home_namespace="staging") as caller:
+    async with run(registry.address, namespace="staging") as caller:
         yield caller
 
 

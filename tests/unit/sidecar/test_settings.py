@@ -16,6 +16,10 @@ def test_registry_is_the_only_required_setting():
     assert settings.service == ""
 
 
+def test_home_namespace_can_repeat_the_namespace():
+    assert SidecarSettings(registry=R, namespace="shop", home_namespace="shop").namespace == "shop"
+
+
 def test_hooks_need_a_secret_beyond_loopback():
     assert SidecarSettings(registry=R, drain_secret="s").hooks_address == "0.0.0.0"
     assert SidecarSettings(registry=R, drain_secret="s", ip="fd00::7").hooks_address == "::"
@@ -55,6 +59,9 @@ def test_connect_timeout_allows_a_lost_packet():
         ("--subscribe", {"subscribe": ("a b",)}),
         ("--subscribe", {"subscribe": ("a", "b"), "max_services": 1}),
         ("--namespace", {"service": "orders", "ports": "80", "namespace": "a/b"}),
+        ("--namespace", {"namespace": "a/b"}),
+        ("--home-namespace", {"home_namespace": "shop"}),
+        ("--home-namespace", {"namespace": "shop", "home_namespace": "public"}),
         ("--service", {"service": "a/b", "ports": "80"}),
         ("--owner", {"service": "orders", "ports": "80", "owner": "a b"}),
         ("--metadata", {"service": "orders", "ports": "80", "metadata": "a=" + "x" * 33_000}),

@@ -90,7 +90,6 @@ _SIDECAR_DEFAULTS: Final = {
     "DRAIN_TIMEOUT": _format_duration(MAX_DRAIN_TIMEOUT),
     "LINGER": _format_duration(MAX_LINGER),
     "GRACE_PERIOD": _format_duration(DEFAULT_GRACE_PERIOD),
-    "HOME_NAMESPACE": DEFAULT_NAMESPACE,
     "NAMESPACE": DEFAULT_NAMESPACE,
     "GROUP": DEFAULT_GROUP,
     "WEIGHT": "1.0",
@@ -356,7 +355,7 @@ def make_sidecar_environment(
         "LINGER": _format_duration(times.linger),
         "GRACE_PERIOD": _format_duration(times.grace),
         "SUBSCRIBE": ",".join(config.subscribe),
-        "HOME_NAMESPACE": config.namespace,
+        "NAMESPACE": config.namespace,
         "CLUSTER": config.cluster,
         "NACOS_CLIENT": "true" if config.nacos_clients else "",
         "CONFIGS_TAG": config.configs_tag,
@@ -374,7 +373,6 @@ def make_sidecar_environment(
             "SERVICE": config.service,
             "PORTS": ",".join(f"{p.name}={p.number}" if p.name else str(p.number) for p in config.ports),
             "EXTRA_SERVICES": encode_extra_services(config.extra_services),
-            "NAMESPACE": config.namespace,
             "GROUP": config.group,
             "WEIGHT": f"{config.weight!r}",
             "METADATA": json.dumps(metadata, sort_keys=True) if metadata else "",
@@ -394,8 +392,9 @@ def make_sidecar_environment(
         if "{node" in config.instance_id:
             env.append(_variable_from_field("NODE_NAME", "spec.nodeName"))
     texts = {name: text for name, text in texts.items() if text and text != _SIDECAR_DEFAULTS.get(name)}
-    if "SERVICE" not in texts:
-        # Nothing else records this pod's namespace, so an edit of its annotation would otherwise move it.
+    if "SERVICE" not in texts or "NAMESPACE" in texts:
+        # This variable records the namespace of a pod that has no service, so that an edit of its annotation
+        # cannot move it. A sidecar that is pinned to the previous release also needs it for lookups.
         texts["HOME_NAMESPACE"] = config.namespace
     # Escape "$" as "$$", because Kubernetes expands $(NAME) in environment variable values.
     env += [{"name": f"ROLLBOOK_{name}", "value": text.replace("$", "$$")} for name, text in texts.items()]

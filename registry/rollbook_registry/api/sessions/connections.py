@@ -20,7 +20,7 @@ from aiohttp import WSCloseCode, web
 
 from rollbook import protocol, timeouts
 from rollbook.errors import Problem, bad_value, over_limit
-from rollbook.model.identifiers import ServiceKey
+from rollbook.model.identifiers import ServiceKey, check_namespace
 from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook_common.api.installation import SidecarCounts
 from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT, UNKNOWN_SUPPORT, ZERO_ONLY
@@ -172,6 +172,10 @@ class SessionServer:
         announced = request.headers.get(protocol.FOLLOWS_SPLITS_HEADER, "")
         follows_splits = {"true": True, "false": False}.get(announced)
         description = read_description(request.headers.get(protocol.CLIENT_HEADER, ""), identity, time.time())
+        # A client can claim any Kubernetes namespace, because the response grants no access.
+        home = identity.kubernetes_namespace or request.headers.get(protocol.NAMESPACE_HEADER, "")
+        namespace = self._context.settings.namespace_rules.default_registry_namespace(home)
+        check_namespace(namespace, protocol.NAMESPACE_HEADER)
         upgrade = upgrade_to_websocket(
             lambda socket: self._add_connection(socket, identity, description, follows_splits=follows_splits),
             client_ip=request.client_ip,
@@ -179,6 +183,7 @@ class SessionServer:
             max_message=MAX_FRAME_BYTES,
         )
         upgrade.headers[protocol.BOOT_HEADER] = self._context.registry.boot
+        upgrade.headers[protocol.NAMESPACE_HEADER] = namespace
         await upgrade.prepare(request.http)
         connection = get_connection(request.http)
         if connection is not None:

@@ -45,7 +45,7 @@ class RequestTarget(NamedTuple):
     has_path: bool = True
 
 
-def parse_request_target(method: str, raw_target: str, home_namespace: str) -> RequestTarget:
+def parse_request_target(method: str, raw_target: str, default_namespace: str) -> RequestTarget:
     if method == "CONNECT":
         raise Problem(
             "not_supported",
@@ -64,7 +64,7 @@ def parse_request_target(method: str, raw_target: str, home_namespace: str) -> R
     if found is not None:
         namespace, service, path, query = found.groups()
         return RequestTarget(
-            _parse_path_service(service, namespace or home_namespace),
+            _parse_path_service(service, namespace or default_namespace),
             f"{path or '/'}{query or ''}",
             "",
             raw_target[: found.end(2)],
@@ -80,16 +80,16 @@ def parse_request_target(method: str, raw_target: str, home_namespace: str) -> R
         )
     # For OPTIONS, the last proxy must replace an empty path with "*" (RFC 9112, section 3.2.4).
     path = path or ("*" if method == "OPTIONS" and not query else "/")
-    return RequestTarget(_parse_host_service(authority, home_namespace), f"{path}{query or ''}", authority)
+    return RequestTarget(_parse_host_service(authority, default_namespace), f"{path}{query or ''}", authority)
 
 
 @bounded_cache(maxsize=1024)
-def _parse_path_service(text: str, home_namespace: str) -> ServiceKey:
-    return settings_formats.parse_service(unquote(text), "service", home_namespace)
+def _parse_path_service(text: str, default_namespace: str) -> ServiceKey:
+    return settings_formats.parse_service(unquote(text), "service", default_namespace)
 
 
 @bounded_cache(maxsize=1024)
-def _parse_host_service(authority: str, home_namespace: str) -> ServiceKey:
+def _parse_host_service(authority: str, default_namespace: str) -> ServiceKey:
     host, _, port = authority.partition(":")
     if "@" in authority or not host.lower().endswith(SERVICE_HOST_SUFFIX):
         raise Problem(
@@ -102,4 +102,4 @@ def _parse_host_service(authority: str, home_namespace: str) -> ServiceKey:
         raise bad_value(
             "host", authority, "a host without a port, because the proxy uses the instance's port"
         )
-    return parse_service_host(host, home_namespace)
+    return parse_service_host(host, default_namespace)

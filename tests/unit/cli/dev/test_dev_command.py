@@ -105,11 +105,12 @@ async def test_application_receives_addresses_and_keeps_its_output_and_exit_code
         "n.startswith('ROLLBOOK_')}), end=''); sys.exit(3)"
     )
     async with rollbook_dev(
-        tmp_path, "--registry-port", str(free_port()), "--", sys.executable, "-c", program
+        tmp_path, "-n", "staging", "--registry-port", str(free_port()), "--", sys.executable, "-c", program
     ) as process:
         output, messages = await process.communicate()
         assert process.returncode == 3, messages.decode()
         variables = json.loads(output)
+        assert variables["ROLLBOOK_NAMESPACE"] == "staging"
         assert variables["ROLLBOOK_AT"] + "/" in messages.decode()
         assert variables["ROLLBOOK_SIDECAR"] + "/" in messages.decode()
         assert f"127.0.0.1:{variables['PORT']}/" in messages.decode()

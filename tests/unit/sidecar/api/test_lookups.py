@@ -38,10 +38,10 @@ async def test_query_may_be_unencoded(registry, run, instance, service):
             assert b'"port":80' not in body
 
 
-async def test_default_namespace_is_the_home_namespace(registry, run, instance):
+async def test_default_namespace_is_that_of_the_sidecar(registry, run, instance):
     registry.lists[ServiceKey("shop", "DEFAULT_GROUP", "orders")] = [instance(80)]
     registry.lists[ServiceKey("public", "DEFAULT_GROUP", "orders")] = [instance(81), instance(82)]
-    async with run(registry.address, home_namespace="shop", subscribe=("stock",)) as caller:
+    async with run(registry.address, namespace="shop", subscribe=("stock",)) as caller:
         assert len((await caller.get("/services/orders"))[1]["instances"]) == 1
         assert (await caller.get("/services/orders/pick"))[1]["port"] == 80
         assert len((await caller.get("/services/orders?namespace=public"))[1]["instances"]) == 2
@@ -461,7 +461,9 @@ async def test_cached_list_urls_are_bounded(registry, run, monkeypatch):
 
 @pytest.mark.slow
 def test_cached_urls_are_limited_in_size():
-    lookups = LookupApi(None, None, None, home_namespace="public", open_configs=None, describe_configs=None)
+    lookups = LookupApi(
+        None, None, None, default_namespace="public", open_configs=None, describe_configs=None
+    )
     lookups._respond_to_query = lambda *_: None
 
     def look_up(n):

@@ -154,7 +154,7 @@ async def test_targets_use_the_host_names_of_the_proxy(xds, registry, port, inst
     registry.lists[ServiceKey("home", "DEFAULT_GROUP", "orders")] = [instance(1)]
     registry.lists[ServiceKey("eu", "shop", "orders")] = [instance(2)]
     expected = {"orders": [1], "orders.ROLLBOOK": [1], "orders.shop.group.eu.ns.rollbook": [2]}
-    async with xds(home_namespace="home"):
+    async with xds(namespace="home"):
         with AdsStream(port) as stream:
             stream.request(*expected)
             assert dict([await stream.receive_endpoints() for _ in expected]) == expected

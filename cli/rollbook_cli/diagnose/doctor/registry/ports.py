@@ -14,7 +14,7 @@ lazy import aiohttp
 
 from rollbook.errors import Problem
 from rollbook.model import Entry
-from rollbook.model.identifiers import format_url_host
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, format_url_host
 from rollbook_cli.connection.connection_errors import LOG_IN, explain_session_errors
 from rollbook_cli.diagnose.doctor.findings import CERTIFICATE_WARNING_DAYS, Finding
 from rollbook_cli.diagnose.doctor.server import CONNECT_TIMEOUT, Server, is_listening
@@ -50,7 +50,13 @@ def _make_client(server: Server) -> Client:
     # A saved login is sent only to its own address, which also accepts sessions.
     port = server.port if server.is_stored else server.session_port
     url = f"{scheme}://{format_url_host(server.host)}:{port}"
-    return Client(url, token=lambda: server.token or None, ssl=server.tls, http_port=server.port)
+    return Client(
+        url,
+        namespace=DEFAULT_NAMESPACE,
+        token=lambda: server.token or None,
+        ssl=server.tls,
+        http_port=server.port,
+    )
 
 
 async def check_sessions(server: Server) -> Finding:
