@@ -37,8 +37,12 @@ logFormat: json
 audience: rollbook
 # -- Rules that assign Rollbook namespaces and services to the pods of each Kubernetes namespace, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`. Defaults to `["*=./*"]`, which maps every Kubernetes namespace to the Rollbook namespace of the same name. With an empty list, all pods share `public` and can register any service. See `docs/guides/access-control.md`.
 kubernetesNamespaces: null
-# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names lead to Rollbook, and applications keep their own Nacos namespaces. Add a `kubernetesNamespaces` rule for each of those namespaces, such as `shop=public/*`. See `docs/guides/nacos-applications.md`.
+# -- Aliases that give the Nacos namespaces of annotated applications another meaning, in the form `KUBERNETES_NAMESPACE/NACOS_NAMESPACE=ROLLBOOK_NAMESPACE`. For example, `prod/dev=prod` means that the Nacos namespace `dev` is `prod` for pods in `prod`, and `*/*=.` sends every name to the pod's own namespace. The first matching alias applies, and it grants no access. See `docs/concepts/namespaces.md`.
+nacosNamespaceAliases: null
+# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names lead to Rollbook. See `docs/guides/nacos-applications.md`.
 replacedNacosServers: null
+# -- Leave the registry address of annotated Dubbo applications unchanged, so that they keep the namespace and group in it. `replacedNacosServers` must then cover that address. See `docs/guides/dubbo.md`.
+keepDubboAddresses: null
 
 preflight:
   # -- Reject values that lack TLS, logins, service permissions, `kubernetesNamespaces` rules, or durable storage, or that open configurations to anonymous clients. `values-production.yaml` enables this.

@@ -75,7 +75,7 @@ class NacosRelay:
         if settings.nacos_spring and settings.nacos_plain_lists:
             frameworks["spring"] = "plain"
         pod = {"pod": settings.owner, "ip": settings.ip, "namespace": settings.nacos_namespace}
-        self._description = urlencode(pod | frameworks)
+        self._description = urlencode(pod | frameworks | {"aliases": settings.nacos_aliases}, safe="*/,")
         self._started_at = time.monotonic()
         self._connections: set[asyncio.Task[None]] = set()
         self._log_throttle = LogThrottle(time.monotonic)

@@ -132,6 +132,9 @@ class SidecarSettings(SidecarTuning):
         help="Ask for instance lists without repeated entries. The webhook sets this option.",
         hidden=True,
     )
+    nacos_aliases: str = setting(
+        "", "The pod's aliases for Nacos namespaces. The webhook sets this option.", hidden=True
+    )
     aliased_ports: tuple[str, ...] = setting(
         (),
         "Comma-separated ports that the relay serves in the same way as --nacos-port. The webhook sets this "

@@ -13,7 +13,9 @@ The input of the setup Job, as JSON. `Plan` in the operator's setup/core/release
   "configs.enabled" $values.configs.enabled
   "configs.rejectBroken" $values.configs.rejectBroken
   "endpointSlices.enabled" $values.endpointSlices.enabled
+  "keepDubboAddresses" $values.keepDubboAddresses
   "kubernetesNamespaces" $values.kubernetesNamespaces
+  "nacosNamespaceAliases" $values.nacosNamespaceAliases
   "networkPolicy.enabled" $values.networkPolicy.enabled
   "registry.nacos.auth" $values.registry.nacos.auth
   "registry.nacos.contextPath" $values.registry.nacos.contextPath

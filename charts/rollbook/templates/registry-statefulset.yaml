@@ -89,6 +89,9 @@ spec:
             {{- with include "rollbook.namespaceRules" . }}
             - {{ printf "--kubernetes-namespaces=%s" . | quote }}
             {{- end }}
+            {{- with .Values.nacosNamespaceAliases }}
+            - {{ printf "--nacos-namespace-aliases=%s" (join "," .) | quote }}
+            {{- end }}
             - --operator-account={{ .Release.Namespace }}/{{ include "rollbook.serviceAccountName" (dict "root" $ "component" "operator") }}
             {{- if .Values.bridge.enabled }}
             - --bridge-account={{ .Release.Namespace }}/{{ include "rollbook.serviceAccountName" (dict "root" $ "component" "bridge") }}

@@ -49,6 +49,9 @@ spec:
             {{- with include "rollbook.namespaceRules" . }}
             - {{ printf "--kubernetes-namespaces=%s" . | quote }}
             {{- end }}
+            {{- with .Values.nacosNamespaceAliases }}
+            - {{ printf "--nacos-namespace-aliases=%s" (join "," .) | quote }}
+            {{- end }}
             - --configs={{ eq (include "rollbook.configs" .) "true" }}
             - --service-name={{ include "rollbook.fullname" . }}-webhook
             - --configuration-name={{ include "rollbook.clusterName" (dict "root" $ "part" "webhook") }}
@@ -63,8 +66,9 @@ spec:
             {{- range .Values.webhook.extraArgs }}
             - {{ . | quote }}
             {{- end }}
-          {{- if or (include "rollbook.tlsAuthority" .) .Values.replacedNacosServers .Values.webhook.extraEnv }}
           env:
+            - name: ROLLBOOK_KEEP_DUBBO_ADDRESSES
+              value: {{ .Values.keepDubboAddresses | default false | quote }}
             {{- with .Values.replacedNacosServers }}
             - name: ROLLBOOK_REPLACED_NACOS_SERVERS
               value: {{ join "," . | quote }}
@@ -76,7 +80,6 @@ spec:
             {{- with .Values.webhook.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-          {{- end }}
           ports:
             - name: https
               containerPort: 9443

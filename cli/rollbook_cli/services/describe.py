@@ -38,6 +38,7 @@ from rollbook_cli.services.timeline import format_latest_changes, format_suspect
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.caller_shares import SHARE_REASONS
 from rollbook_common.api.failures import POD_PROBLEMS, Failure
+from rollbook_common.api.nacos_clients import NamespaceUses
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.private_instances import (
     MISSING_NETWORK_ADVICE,
@@ -127,6 +128,9 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
             if callers.shares or callers.missing_replicas:
                 more["nacos_callers"] = callers.shares
                 more["has_more_callers"] = callers.has_more_shares or bool(callers.missing_replicas)
+    with contextlib.suppress(RefusedError):
+        if uses := (await api.fetch_json(f"{path}/nacos-namespaces", NamespaceUses)).uses:
+            more["nacos_namespaces"] = uses
     if (private := await fetch_private_instances(api, name)).instances:
         more["private"] = private
     fields = msgspec.structs.asdict(listed)
@@ -221,6 +225,9 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
         "Private instances": "private" in found and _format_private_instances(found["private"]),
         "Not receiving traffic": "\n".join(make_visible(f"{k}: {v}") for k, v in found["reasons"].items()),
         "Traffic split": format_split(found.get("split", [])),
+        "Nacos namespaces": "\n".join(
+            make_visible(f"{use.workload} {use.describe()}") for use in found.get("nacos_namespaces", ())
+        ),
         "Nacos callers": "nacos_callers" in found and _format_nacos_callers(found),
         "Settings": settings and format_yaml(settings).rstrip(),
         "Overrides": "\n".join(map(make_visible, overrides)),

@@ -1,4 +1,4 @@
-"""Response types for ``GET /client-problems`` and ``GET /services/{service}/pods``."""
+"""Response types for ``GET /client-problems``, and for the routes that describe a service's Nacos pods."""
 
 import datetime as dt
 from typing import Final
@@ -6,6 +6,8 @@ from typing import Final
 import msgspec
 
 from rollbook.model import EntryRef
+from rollbook.phrases import Phrase
+from rollbook_common.kubernetes.namespace_aliases import Reason
 
 CONNECTION_TIME: Final = 60.0
 """Seconds after a pod's creation within which its application is expected to connect."""
@@ -23,6 +25,38 @@ class InstancePods(msgspec.Struct, frozen=True, kw_only=True):
     """The pod name for each instance key, for the instances that follow a pod without being owned by it."""
 
     pods: dict[str, str]
+
+
+class NamespaceUse(msgspec.Struct, frozen=True, order=True):
+    """A Nacos namespace that a workload's pods have requested, and the Rollbook namespace that it means.
+
+    Attributes:
+        workload: The Kubernetes namespace, kind, and name, such as `shop/deployment/orders`.
+        requested: The Nacos namespace. The default namespace appears as `public`.
+        alias: The alias that applied, if `reason` is `alias`.
+    """
+
+    workload: str
+    requested: str
+    namespace: str
+    reason: Reason
+    alias: str = ""
+
+    def explain(self) -> Phrase:
+        match self.reason:
+            case Reason.ALIAS:
+                return Phrase("the alias %(alias)s applies", alias=self.alias)
+            case Reason.DEFAULT:
+                return Phrase("the default Nacos namespace means the pod's namespace")
+            case Reason.NAMED:
+                return Phrase("no alias matches, so the name means itself")
+
+    def describe(self) -> str:
+        return f"asked for {self.requested} and got {self.namespace}, because {self.explain()}"
+
+
+class NamespaceUses(msgspec.Struct, frozen=True, kw_only=True):
+    uses: list[NamespaceUse]
 
 
 class ForeignAddress(msgspec.Struct, frozen=True, kw_only=True):
@@ -141,6 +175,7 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
             replica.
         zoned_services: The services whose pods are grouped by zone, leaving the instance cluster `DEFAULT`
             empty, and that have a Go subscriber that filters lists itself. One instance represents each.
+        namespace_uses: The namespaces that annotated workloads have requested, even if access was denied.
         connected_pods: The UIDs of the pods that have connected. Only replicas exchange this field.
         connected_since: The Unix time since which all connections have been recorded, if that is known.
         missing_replicas: The replicas that did not respond.
@@ -153,6 +188,7 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
     interrupted_starts: list[InterruptedStart] = []
     unlisted_sources: list[UnlistedSource] = []
     zoned_services: list[EntryRef] = []
+    namespace_uses: list[NamespaceUse] = []
     connected_pods: list[str] = []
     connected_since: float | None = None
     missing_replicas: list[int] = []

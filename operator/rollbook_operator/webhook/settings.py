@@ -9,6 +9,7 @@ from typing import Any
 from rollbook.errors import Problem, bad_value, missing_value
 from rollbook.model.identifiers import MAX_PORT
 from rollbook.net.registry_address import parse_session_url
+from rollbook_common.kubernetes.namespace_aliases import parse_aliases
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.kubernetes.trusted_cas import MAX_BUNDLE_CHARS
 from rollbook_common.net import tls
@@ -78,6 +79,19 @@ class WebhookSettings:
         "namespace use the one in the first matching rule. They use 'public' if no rule matches or if the "
         "rule maps to *.",
         formula="Use the same value as the registry's --kubernetes-namespaces.",
+    )
+    nacos_namespace_aliases: tuple[str, ...] = setting(
+        (),
+        "Comma-separated aliases that give the Nacos namespaces of annotated applications another meaning. "
+        "Each has the form KUBERNETES/NACOS=NAMESPACE. Use '*' as a wildcard on the left, and '.' on the "
+        "right for the pod's own Rollbook namespace. The first matching alias applies.",
+        formula="For example, 'prod/dev=prod' sends the applications in the Kubernetes namespace prod that "
+        "name the Nacos namespace dev to the Rollbook namespace prod.",
+    )
+    keep_dubbo_addresses: bool = setting(
+        default=False,
+        help="Leave the registry address of Dubbo applications unchanged, so that they keep its parameters.",
+        danger="An application does not move to Rollbook unless --replaced-nacos-servers covers its address.",
     )
     replaced_nacos_servers: tuple[str, ...] = setting(
         (),
@@ -165,6 +179,7 @@ class WebhookSettings:
         parse_sidecar_settings(self.sidecar_settings, "--sidecar-settings")
         self.create_ca_reader()
         parse_servers(self.replaced_nacos_servers, "--replaced-nacos-servers")
+        parse_aliases(self.nacos_namespace_aliases, "--nacos-namespace-aliases")
         NamespaceRules.parse_rules(self.kubernetes_namespaces, "--kubernetes-namespaces")
 
     def parse_sidecar_resources(self) -> dict[str, Any]:
@@ -226,5 +241,7 @@ class WebhookSettings:
             metrics=self.sidecar_metrics,
             configs=self.configs,
             replaced_servers=parse_servers(self.replaced_nacos_servers, "--replaced-nacos-servers"),
+            keeps_dubbo_addresses=self.keep_dubbo_addresses,
+            namespace_aliases=parse_aliases(self.nacos_namespace_aliases, "--nacos-namespace-aliases"),
             namespace_rules=NamespaceRules.parse_rules(self.kubernetes_namespaces, "--kubernetes-namespaces"),
         )

@@ -2,10 +2,12 @@
 
 from typing import Final, NamedTuple
 
+import msgspec
 from aiohttp import web
 
 from rollbook.model.identifiers import check_namespace
 from rollbook.phrases import gettext_noop
+from rollbook_common.api.nacos_clients import NamespaceUse
 from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.api.serving.service_access import prepare_filter
 from rollbook_registry.console.framework.action_form import (
@@ -15,7 +17,7 @@ from rollbook_registry.console.framework.action_form import (
     compute_version,
     require_administrator,
 )
-from rollbook_registry.console.framework.api_calls import ApiCall
+from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
 from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.framework.forms import FormField, FormValues, drop_empty, format_number_field
 from rollbook_registry.console.framework.page_types import Page, PageRequest
@@ -40,7 +42,8 @@ class NamespaceRow(NamedTuple):
 
 
 class NamespacePages:
-    def __init__(self, context: ConsoleContext, renderer: Renderer) -> None:
+    def __init__(self, context: ConsoleContext, renderer: Renderer, api: ApiCaller) -> None:
+        self._api = api
         self._access = context.service_access
         self._configs = context.configs
         self._catalog = context.registry.catalog
@@ -70,8 +73,12 @@ class NamespacePages:
                     self._records.namespaces.get(name),
                 )
             )
+        report = await self._api.call_api(
+            request.http, ApiCall("list_nacos_client_problems", {}), request.viewer
+        )
+        uses = msgspec.convert(report.value["namespace_uses"], list[NamespaceUse])
         return self._renderer.render_page(
-            "namespaces.html", rows, viewer=request.viewer, path=NAMESPACES_PATH
+            "namespaces.html", {"rows": rows, "uses": uses}, viewer=request.viewer, path=NAMESPACES_PATH
         )
 
     async def _find_readable(self, request: PageRequest) -> set[str]:

@@ -110,7 +110,7 @@ class Console:
             *InstanceActions(registry, self._access).make_pages(actions),
             *SettingsActions(registry, self._access).make_pages(actions),
             *make_outage_pages(registry.outages, self._access, actions),
-            *NamespacePages(context, renderer).make_pages(actions),
+            *NamespacePages(context, renderer, api).make_pages(actions),
             *UserPages(
                 logins.users,
                 context.user_sessions,

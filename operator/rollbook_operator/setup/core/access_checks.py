@@ -31,6 +31,9 @@ _EFFECTS_OF_DISABLING: Final = {
     "registry.oidc.issuer": "single sign-on would stop. It needs the other registry.oidc values too",
     "registry.service.type": "clients outside the cluster would be unable to connect",
     "replacedNacosServers": "new pods would connect to the old Nacos servers again",
+    "nacosNamespaceAliases": "new pods would use other Rollbook namespaces than the running ones",
+    "keepDubboAddresses": "new Dubbo pods would lose the namespace and group in their registry address. If "
+    "you did not set this value before, follow the steps in CHANGELOG.md first",
     "endpointSlices.enabled": "the endpoints of annotated Services would no longer be updated",
     "bridge.enabled": "the bridge's copies would disappear. It needs the other bridge values too",
     "networkPolicy.enabled": "the NetworkPolicies would be deleted",
@@ -62,6 +65,7 @@ def _read_guarded_values(registry: Registry, *, has_network_policy: bool) -> dic
         "tls.required": registry.is_on("tls-required"),
         "registry.nacos.contextPath": registry.flags.get("nacos-context-path", ""),
         "registry.oidc.issuer": registry.flags.get("oidc-issuer", ""),
+        "nacosNamespaceAliases": registry.split_flag("nacos-namespace-aliases"),
         "bridge.enabled": "bridge-account" in registry.flags,
         "networkPolicy.enabled": has_network_policy,
         "backups.enabled": "ROLLBOOK_BACKUP_DIR" in registry.env or "backup-status-url" in registry.flags,
@@ -154,7 +158,7 @@ def _check_namespace_rules(plan: Plan, cluster: Cluster, running: Registry) -> I
             "The new kubernetesNamespaces rules would move these objects to other Rollbook namespaces, "
             f"without their callers and records: {name_users(displaced)}. To prevent this, use the rules "
             f"{rules}.{warn_of_shared_default(rules)} Applications that choose their own Nacos namespace "
-            "need a rule for it too. To move an environment, see docs/guides/access-control.md.",
+            "need a rule or an alias for it too. To move an environment, see docs/guides/access-control.md.",
             {"kubernetesNamespaces": rules},
         )
     if "kubernetesNamespaces" in plan.explicit:

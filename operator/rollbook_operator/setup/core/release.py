@@ -113,11 +113,15 @@ def read_other_values(
     def find_container(deployment: Mapping[str, Any]) -> Mapping[str, Any]:
         return dict(deployment["spec"]["template"]["spec"]["containers"][0]) if deployment else {}
 
-    servers = read_environment(find_container(webhook)).get("ROLLBOOK_REPLACED_NACOS_SERVERS")
+    variables = read_environment(find_container(webhook))
+    servers = variables.get("ROLLBOOK_REPLACED_NACOS_SERVERS")
+    # The previous release has no such variable, and keeps Dubbo's addresses whenever it replaces servers.
+    keeps_addresses = variables.get("ROLLBOOK_KEEP_DUBBO_ADDRESSES", "true" if servers else "false")
     values = {
         "registry.service.type": service.get("spec", {}).get("type", "").removeprefix("ClusterIP"),
         "endpointSlices.enabled": "--endpoint-slices=true" in find_container(operator).get("args", ()),
         "replacedNacosServers": servers and servers.split(","),
+        "keepDubboAddresses": keeps_addresses == "true",
     }
     return {path: value for path, value in values.items() if value}
 

@@ -16,6 +16,7 @@ from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_A
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import encode_extra_services
+from rollbook_common.kubernetes.namespace_aliases import NamespaceAlias, format_pod_aliases
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_namespace import STARTED_IN, choose_pod_namespace
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, BUNDLE_KEY, MAX_BUNDLE_CHARS
@@ -127,7 +128,9 @@ class InjectedSidecarSettings:
     metrics: bool = False
     configs: bool = True
     namespace_rules: NamespaceRules = NO_NAMESPACE_RULES
+    namespace_aliases: tuple[NamespaceAlias, ...] = ()
     replaced_servers: tuple[NacosServer, ...] = ()
+    keeps_dubbo_addresses: bool = False
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -439,7 +442,15 @@ def _create_sidecar_patch(
         registry_hosts=startup_order.list_registry_hosts(settings.registry),
         sidecar_ports=(LOOKUP_PORT, HOOKS_PORT, xds_port),
     )
-    relay = nacos_relay.plan_relay(metadata, spec, config, present, redirection)
+    relay = nacos_relay.plan_relay(
+        metadata,
+        spec,
+        config,
+        present,
+        redirection,
+        namespace_aliases=format_pod_aliases(settings.namespace_aliases, kubernetes_namespace),
+        keeps_dubbo_address=settings.keeps_dubbo_addresses,
+    )
     patch += relay.patch
     warnings += relay.warnings
     if not config.nacos_clients.isdisjoint({"spring", "dubbo"}):

@@ -4,11 +4,10 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.pods import read_environment
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_PORT
 from rollbook_operator.core.env_patch import append_variables
-from rollbook_operator.core.pod_annotations import NACOS_CLIENT, NAMESPACE, PodConfig
+from rollbook_operator.core.pod_annotations import NACOS_CLIENT, PodConfig
 from rollbook_operator.core.pod_report_builder import RELAY_PORT_VARIABLE
 from rollbook_operator.webhook.core.replaced_servers import (
     Redirection,
@@ -37,8 +36,11 @@ def plan_relay(
     config: PodConfig,
     sidecar: Mapping[str, Any] | None,
     redirection: Redirection,
+    *,
+    namespace_aliases: str,
+    keeps_dubbo_address: bool,
 ) -> RelayPlan:
-    """Decide whether the pod gets a relay, and which aliases and variables its containers need."""
+    """Decide whether the pod gets a relay, and which host aliases and variables its containers need."""
     plan = RelayPlan([], [], [])
     # An existing sidecar is left unchanged, so the clients must not be pointed at a relay that it lacks.
     lacks_relay = sidecar is not None and RELAY_PORT_VARIABLE not in read_environment(sidecar)
@@ -56,6 +58,7 @@ def plan_relay(
         "ROLLBOOK_NACOS_DUBBO": "true" if "dubbo" in config.nacos_clients else "",
         "ROLLBOOK_NACOS_SPRING": "true" if "spring" in config.nacos_clients else "",
         "ROLLBOOK_NACOS_PLAIN_LISTS": "true" if config.plain_lists else "",
+        "ROLLBOOK_NACOS_ALIASES": namespace_aliases,
         "ROLLBOOK_ALIASED_PORTS": ",".join(map(str, redirection.ports)),
         "ROLLBOOK_WATCHED_SERVERS": ",".join(map(str, redirection.remaining)),
     }
@@ -65,14 +68,6 @@ def plan_relay(
         redirection = redirection._replace(names=[])
     if sidecar is None:
         plan.patch.extend(create_alias_patch(metadata, spec, redirection.names))
-    # Host aliases redirect every client in the pod, but only some clients read their Nacos namespace from an
-    # environment variable. To treat all clients alike, leave their namespaces unchanged when there are
-    # aliases, unless an annotation specifies a namespace.
-    keeps_namespaces = redirection.names and NAMESPACE not in metadata["annotations"]
-    namespace = None if keeps_namespaces else config.namespace
-    if namespace and namespace != DEFAULT_NAMESPACE:
-        # This covers the clients that read no variable, such as Sentinel and the Go and Python SDKs.
-        plan.sidecar_variables.append({"name": "ROLLBOOK_NACOS_NAMESPACE", "value": namespace})
     for index, container in enumerate(spec.get("containers") or []):
         if tls := _TLS_OPTION.search(describe_settings({"containers": [container]})):
             plan.warnings.append(
@@ -80,7 +75,9 @@ def plan_relay(
                 "settings; remove that option, because the sidecar adds TLS itself"
             )
             continue
-        variables, foreign = choose_relay_variables(container, config.nacos_clients, namespace, redirection)
+        variables, foreign = choose_relay_variables(
+            container, config.nacos_clients, redirection, keeps_dubbo_address=keeps_dubbo_address
+        )
         plan.patch.extend(append_variables(f"/spec/containers/{index}", container, variables))
         plan.warnings.extend(
             f"{NACOS_CLIENT}: container {container.get('name')} sets {name}, so it keeps its own Nacos "

@@ -1,7 +1,8 @@
 """Chooses the environment variables that the webhook adds to Spring and Dubbo containers.
 
-`choose_relay_variables` points the Nacos clients at the sidecar's relay. `create_spring_patch` changes two
-kinds of Spring defaults that would fail calls during a rolling update or a registry outage:
+`choose_relay_variables` points the Nacos clients at the sidecar's relay, and leaves their namespaces to the
+registry. `create_spring_patch` changes two kinds of Spring defaults that would fail calls during a rolling
+update or a registry outage:
 
 - Spring Cloud LoadBalancer and Ribbon cache instance lists for 35 and 30 seconds, respectively. The Nacos
   client acknowledges a change immediately, so these caches must expire within the linger time.
@@ -13,7 +14,6 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.pods import read_environment
 from rollbook_common.net.nacos_relay import RELAY_HOST, RELAY_PORT
 from rollbook_common.net.nacos_servers import find_server
@@ -62,27 +62,30 @@ def create_spring_patch(spec: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def choose_relay_variables(
-    container: Mapping[str, Any], frameworks: Collection[str], namespace: str | None, redirection: Redirection
+    container: Mapping[str, Any],
+    frameworks: Collection[str],
+    redirection: Redirection,
+    *,
+    keeps_dubbo_address: bool,
 ) -> tuple[list[dict[str, str]], list[str]]:
     """Return the variables to add to a container, and the names of its settings that bypass the relay.
 
     The webhook cannot see variables that come from ``envFrom`` or the image, so the new ones override them.
-
-    Args:
-        namespace: The Rollbook namespace for the clients, or ``None`` if they keep their own.
     """
     environment = {normalize_name(name): (name, text) for name, text in read_environment(container).items()}
     own = environment | _read_options(container)
     wanted: dict[str, str] = {}
     foreign: dict[str, None] = {}
     has_spring_moved = "spring" in frameworks
-    for client in _list_clients(frameworks, namespace):
+    for client in _list_clients(frameworks):
         addresses = [own[key] for key in map(normalize_name, client.address_names) if key in own]
         name, address = addresses[0] if addresses else ("", _ADDRESS)
         if _leads_to_relay(address, redirection):
-            wanted |= client.variables
+            # Dubbo's address contains its namespace and group, so never replace one that is known to work.
+            if not (_DUBBO_ADDRESS in client.variables and (addresses or keeps_dubbo_address)):
+                wanted |= client.variables
             continue
-        # This client may be using another server, so leave both its address and its namespace unchanged.
+        # This client may be using another server, so leave its address unchanged.
         has_spring_moved &= _SPRING_ADDRESS not in client.address_names
         # The webhook cannot read an address that comes from a ConfigMap or another variable. If the pod has
         # aliases, assume that one of them covers it. The sidecar reports the connection if that is wrong.
@@ -112,17 +115,10 @@ def _leads_to_relay(address: str, redirection: Redirection) -> bool:
     return all(server and server.host in hosts and server.port in ports for server in servers)
 
 
-def _list_clients(frameworks: Collection[str], namespace: str | None) -> Iterator[_Client]:
-    has_namespace = namespace not in {None, DEFAULT_NAMESPACE}
+def _list_clients(frameworks: Collection[str]) -> Iterator[_Client]:
     if "spring" in frameworks:
         # Set both addresses, because they take precedence over spring.cloud.nacos.server-addr.
-        for prefix in ("SPRING_CLOUD_NACOS_DISCOVERY", "SPRING_CLOUD_NACOS_CONFIG"):
-            variables = {f"{prefix}_SERVERADDR": _ADDRESS}
-            if has_namespace:
-                variables[f"{prefix}_NAMESPACE"] = str(namespace)
-            yield _Client((f"{prefix}_SERVERADDR", _SPRING_ADDRESS), variables)
+        for name in ("SPRING_CLOUD_NACOS_DISCOVERY_SERVERADDR", "SPRING_CLOUD_NACOS_CONFIG_SERVERADDR"):
+            yield _Client((name, _SPRING_ADDRESS), {name: _ADDRESS})
     if "dubbo" in frameworks:
-        # Dubbo's namespace is part of its address, so a client that keeps its namespace keeps its address
-        # too.
-        address = f"nacos://{_ADDRESS}?namespace={namespace}" if has_namespace else f"nacos://{_ADDRESS}"
-        yield _Client((_DUBBO_ADDRESS,), {} if namespace is None else {_DUBBO_ADDRESS: address})
+        yield _Client((_DUBBO_ADDRESS,), {_DUBBO_ADDRESS: f"nacos://{_ADDRESS}"})

@@ -54,6 +54,7 @@ def find_client_problems(
         interrupted_starts=relayed_pods.list_interrupted_starts()[:MAX_REPORTED_CLIENTS],
         unlisted_sources=list(islice(_find_unlisted_sources(catalog), MAX_REPORTED_CLIENTS)),
         zoned_services=list(islice(_find_zoned_services(catalog, filtered), MAX_REPORTED_CLIENTS)),
+        namespace_uses=relayed_pods.list_namespace_uses(),
         connected_pods=list(connected),
         connected_since=relayed_pods.recorded_since,
     )

@@ -101,7 +101,10 @@ class NacosContext(ApiContext):
             service_info_cache=ServiceInfoCache(api, ref_times),
             service_persistence=ServicePersistence(api.registry),
             relayed_pods=RelayedPods(
-                api.registry.catalog.groups.nacos_pods, api.registry.now, recorded_since=time.time()
+                api.registry.catalog.groups.nacos_pods,
+                api.service_access,
+                api.registry.now,
+                recorded_since=time.time(),
             ),
         )
 

@@ -1,28 +1,37 @@
 """Suggests how an administrator can allow a relayed request that the registry has denied."""
 
-import shlex
 import zlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from rollbook.errors import Problem
 from rollbook_common.api.nacos_clients import OWN_ADDRESS_ADVICE
+from rollbook_common.kubernetes.namespace_aliases import NamespaceAlias
+from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.api.rejected_clients import SETTINGS
 from rollbook_registry.auth.core.config_access import is_dubbo_revision
 from rollbook_registry.auth.core.grant_evaluation import MissingGrant
 from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.auth.core.role_records import READ
 
-_ADD_RULE: Final = "To grant access, append"
+_RULES_VALUE: Final = "the chart value kubernetesNamespaces"
 _DUBBO_GROUPS: Final = ("dubbo", "mapping")
 
+type _OfferAlias = Callable[[str], NamespaceAlias | None]
 
-def explain_remedy(problem: Problem, identity: ClientIdentity | None, *, has_address: bool) -> str:
-    """Return the command or the chart value that allows the request, or an empty string if there is none."""
+
+def explain_remedy(
+    problem: Problem, identity: ClientIdentity | None, *, has_address: bool, offer_alias: _OfferAlias
+) -> str:
+    """Return the command or the chart value that allows the request, or an empty string if there is none.
+
+    Args:
+        offer_alias: Returns the alias that would keep the application out of a namespace, if there is one.
+    """
     if identity is not None and identity.service_account and isinstance(problem, MissingGrant):
-        return _describe_missing_grant(problem, identity)
+        return _describe_missing_grant(problem, identity, offer_alias)
     if identity is not None and problem.setting == "--kubernetes-namespaces":
-        return _describe_missing_rule(identity, problem.subject.partition("/")[0])
+        return _describe_missing_rule(identity, problem.subject.partition("/")[0], offer_alias)
     if problem.setting in SETTINGS:
         value, advice = SETTINGS[problem.setting]
         return f"Check the chart value {value}. {advice}"
@@ -33,25 +42,33 @@ def explain_remedy(problem: Problem, identity: ClientIdentity | None, *, has_add
 
 def join_remedies(remedies: Iterable[str]) -> str:
     """Return one remedy per line. A missing rule comes first, because it can make the others unnecessary."""
-    return "\n".join(sorted(filter(None, remedies), key=lambda remedy: not remedy.startswith(_ADD_RULE)))
+    return "\n".join(sorted(filter(None, remedies), key=lambda remedy: _RULES_VALUE not in remedy))
 
 
-def _describe_missing_grant(problem: MissingGrant, identity: ClientIdentity) -> str:
+def _describe_missing_grant(problem: MissingGrant, identity: ClientIdentity, offer_alias: _OfferAlias) -> str:
     if problem.key is None:
         return "To grant access, assign a role to the pod's service account."
     if problem.is_outside_namespaces:
-        return _describe_missing_rule(identity, problem.key[0])
-    return f"To grant access, run: {_make_role_command(problem, problem.key, identity)}"
+        return _describe_missing_rule(identity, problem.key[0], offer_alias)
+    # A pod cannot write in its own namespace either, so an alias helps only with reads.
+    alias = offer_alias(problem.key[0]) if problem.access == READ else None
+    command = _make_role_command(problem, problem.key, identity)
+    return f"{_describe_alias(alias)}To grant access, run: {command}"
 
 
-def _describe_missing_rule(identity: ClientIdentity, namespace: str) -> str:
-    own = identity.kubernetes_namespace
+def _describe_missing_rule(identity: ClientIdentity, namespace: str, offer_alias: _OfferAlias) -> str:
     return (
-        f'{_ADD_RULE} "{own}={namespace}/*" to the chart value kubernetesNamespaces, run helm upgrade, and '
-        "restart the application. Helm replaces the whole list, so include your existing rules, such as "
-        f'"*=./*". The new rule lets all pods in the Kubernetes namespace {own} register services and read '
-        f"configurations in the Rollbook namespace {namespace}."
+        f"{_describe_alias(offer_alias(namespace))}To share services and configurations with every other "
+        f'environment that uses {namespace}, append "{identity.kubernetes_namespace}={namespace}/*" to '
+        f'{_RULES_VALUE}. Keep the existing entries, such as "*=./*". Then run helm upgrade, and recreate '
+        "the pod."
     )
+
+
+def _describe_alias(alias: NamespaceAlias | None) -> str:
+    if alias is None:
+        return ""
+    return f'To keep environments separate, add "{alias}" to the chart value nacosNamespaceAliases. '
 
 
 def _make_role_command(problem: MissingGrant, key: tuple[str, str, str], identity: ClientIdentity) -> str:
@@ -62,14 +79,13 @@ def _make_role_command(problem: MissingGrant, key: tuple[str, str, str], identit
         pattern = f"{namespace}/*/{name}"  # The group changes whenever the application's metadata does.
     else:
         pattern = f"{namespace}/{group}/*"
-    option = f"--{problem.access}-services" if problem.field == "service" else f"--{problem.access}"
+    option = f"{problem.access}_services" if problem.field == "service" else problem.access
     account = identity.service_account
-    options = ["--service-account", account, option, pattern]
-    if identity.runs_dubbo and option == "--read" and group in _DUBBO_GROUPS:
+    grants = {option: [pattern]}
+    if identity.runs_dubbo and option == READ and group in _DUBBO_GROUPS:
         # Dubbo publishes its metadata next, so it would fail again with only read access.
-        for each in _DUBBO_GROUPS:
-            options += ["--write", f"{namespace}/{each}/*"]
-    grant = shlex.join(options)
+        grants["write"] = [f"{namespace}/{each}/*" for each in _DUBBO_GROUPS]
     # The command replaces any role with the same name, so each grant needs a name of its own.
-    role = f"{account.partition('/')[0][:30]}-{problem.access}-{zlib.crc32(grant.encode()):08x}"
-    return f"rollbook roles set {role} {grant}"
+    checksum = zlib.crc32(f"{account} {grants}".encode())
+    role = f"{account.partition('/')[0][:30]}-{problem.access}-{checksum:08x}"
+    return format_command(t"rollbook roles set {role}", service_account=account, **grants)

@@ -17,6 +17,7 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_client_ip, check_namespace, unmap_ipv4
 from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.kubernetes.interrupted_starts import PERIODS_FIELD
+from rollbook_common.kubernetes.namespace_aliases import parse_aliases
 from rollbook_common.net import nacos_relay as relay
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod
@@ -116,12 +117,15 @@ class RelayServer:
             self._pods.record_interruptions(uid, fields[PERIODS_FIELD])
         runs_spring, is_plain = fields.get("spring") == "true", fields.get("spring") == "plain"
         namespace = check_namespace(fields.get("namespace", DEFAULT_NAMESPACE), f"{CLIENT_HEADER} namespace")
+        aliases = parse_aliases(
+            filter(None, fields.get("aliases", "").split(",")), f"{CLIENT_HEADER} aliases"
+        )
         if not identity.application_pod:
             self._registry.catalog.overloads.has_anonymous_relays = True
             reported = self._pods.index.find_pod(uid)
             name = reported.full_name if reported else ""
             return RelayedPod(
-                uid, name, ip, None, self._pods, started_at, runs_spring, (), namespace, is_plain
+                uid, name, ip, None, self._pods, started_at, runs_spring, (), namespace, is_plain, aliases
             )
         lasting = identity._replace(expires=0.0, runs_dubbo=fields.get("dubbo") == "true")
         # The source address is not the pod's if there is a proxy or NAT in between. Ask the API server in
@@ -133,7 +137,17 @@ class RelayServer:
         if claimed in known:
             ip = claimed
         return RelayedPod(
-            uid, identity.name, ip, lasting, self._pods, started_at, runs_spring, known, namespace, is_plain
+            uid,
+            identity.name,
+            ip,
+            lasting,
+            self._pods,
+            started_at,
+            runs_spring,
+            known,
+            namespace,
+            is_plain,
+            aliases,
         )
 
     def _close_fenced_pods(self, event: PodsEnded) -> None:

@@ -1,18 +1,30 @@
-"""Tracks the pods that connect through a sidecar's relay, and limits the addresses they can register."""
+"""Tracks the pods that connect through a sidecar's relay, and decides their namespaces and addresses."""
 
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import DEFAULT_NAMESPACE, is_loopback_host
-from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem, InterruptedStart
+from rollbook.model.identifiers import (
+    DEFAULT_NAMESPACE,
+    MAX_NAMESPACE_LENGTH,
+    check_namespace,
+    is_loopback_host,
+)
+from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem, InterruptedStart, NamespaceUse
 from rollbook_common.kubernetes.interrupted_starts import MAX_PERIODS_LENGTH, find_interrupted_start
+from rollbook_common.kubernetes.namespace_aliases import (
+    NamespaceAlias,
+    Reason,
+    Resolution,
+    resolve_nacos_namespace,
+)
 from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
 from rollbook_registry.api.nacos.client_kinds import find_client_kind
 from rollbook_registry.api.nacos.denial_remedies import explain_remedy, join_remedies
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
+from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient, make_client_id
 from rollbook_registry.naming.model.events import PodsEnded
 from rollbook_registry.naming.model.pod_report_rules import NacosPodIndex
@@ -20,7 +32,8 @@ from rollbook_registry.transport.connection_monitor import MonitoredConnection
 
 MAX_DENIALS: Final = 1000
 MAX_REMEDIES: Final = 3
-MAX_INTERRUPTED_PODS: Final = 20_000
+MAX_RECORDED_PODS: Final = 20_000
+MAX_RECORDED_NAMES: Final = 8
 
 
 class RelayedPod(NamedTuple):
@@ -35,8 +48,8 @@ class RelayedPod(NamedTuple):
             pod has not opted out of repeated entries.
         has_plain_lists: Whether the pod runs Spring but has opted out of repeated entries.
         known_addresses: The pod's addresses according to the API server, if the registry had to look them up.
-        namespace: The namespace that the default Nacos namespace stands for on this connection. The sidecar
-            chooses it, which grants nothing, because permissions are checked afterward.
+        namespace: The pod's Rollbook namespace. The sidecar chooses it and the `aliases`, which grants
+            nothing, because permissions are checked afterward.
     """
 
     uid: str
@@ -49,6 +62,7 @@ class RelayedPod(NamedTuple):
     known_addresses: tuple[str, ...] = ()
     namespace: str = DEFAULT_NAMESPACE
     has_plain_lists: bool = False
+    aliases: tuple[NamespaceAlias, ...] = ()
 
     @property
     def is_restricted(self) -> bool:
@@ -64,10 +78,31 @@ class RelayedPod(NamedTuple):
         # A loopback source belongs to a mesh proxy, so it does not reveal the pod's address.
         return [] if self.is_restricted and is_loopback_host(self.ip) else [self.ip]
 
+    @property
+    def aliased_namespaces(self) -> set[str]:
+        """The Rollbook namespaces that the application can reach under another name."""
+        return {self.namespace, *(alias.namespace for alias in self.aliases)}
+
     def resolve_namespace(self, requested: str) -> str:
-        """Replace the default Nacos namespace, which is empty or ``public``, with the pod's namespace."""
-        is_default = requested.strip() in {"", DEFAULT_NAMESPACE}
-        return self.namespace if is_default and self.namespace != DEFAULT_NAMESPACE else requested
+        """Return the Rollbook namespace for a Nacos namespace, and record it for the pod's reports."""
+        name = requested.strip() or DEFAULT_NAMESPACE
+        if len(name) > MAX_NAMESPACE_LENGTH:
+            return requested  # The API rejects it.
+        resolution = resolve_nacos_namespace(name, self.namespace, self.aliases)
+        if self.uid:
+            self.pods.record_resolution(self.uid, name, resolution)
+        return resolution.namespace
+
+    def resolve_service_namespace(self, requested: str) -> str:
+        """Resolve the namespace of a request about services, and deny it if the pod must not use it.
+
+        Pods can look up services everywhere, but a Nacos application's namespace is often a leftover in its
+        jar. Without this check, a caller in production could silently call the pods of another environment.
+        """
+        namespace = self.resolve_namespace(requested)
+        if self.identity is not None and self.is_restricted and namespace != self.namespace:
+            self.pods.access.check_pod_namespace(self.identity, check_namespace(namespace, "namespaceId"))
+        return namespace
 
     def is_spring_client(self, user_agent: str) -> bool:
         return self.runs_spring and find_client_kind(user_agent).supports_spring
@@ -95,11 +130,16 @@ class RelayedPod(NamedTuple):
     def note_error(self, problem: Problem) -> None:
         """Remember an error that an administrator has to resolve, because Nacos clients often hide it."""
         if self.uid and (problem.setting or problem.status == HTTPStatus.FORBIDDEN):
-            self.pods.record_denial(
-                self.uid,
-                problem.detail,
-                explain_remedy(problem, self.identity, has_address=bool(self.addresses)),
+            remedy = explain_remedy(
+                problem, self.identity, has_address=bool(self.addresses), offer_alias=self._offer_alias
             )
+            self.pods.record_denial(self.uid, problem.detail, remedy)
+
+    def _offer_alias(self, denied: str) -> NamespaceAlias | None:
+        """Return the alias that keeps the application in its pod's namespace, if it named another one."""
+        if self.identity is None or denied == self.namespace or not self.pods.has_named(self.uid, denied):
+            return None
+        return NamespaceAlias(self.identity.kubernetes_namespace, denied, self.namespace)
 
 
 def get_relayed_pod(connection: MonitoredConnection | None) -> RelayedPod | None:
@@ -115,13 +155,22 @@ class RelayedPods:
         recorded_since: The Unix time at which this replica started to record those connections.
     """
 
-    def __init__(self, index: NacosPodIndex, clock: Callable[[], float], *, recorded_since: float) -> None:
+    def __init__(
+        self,
+        index: NacosPodIndex,
+        access: ServiceAccess,
+        clock: Callable[[], float],
+        *,
+        recorded_since: float,
+    ) -> None:
         self.index = index
+        self.access = access
         self.recorded_since = recorded_since
         self.connected: set[str] = set()
         self._clock = clock
         self._denials: dict[str, dict[str, tuple[float, str]]] = {}
         self._interrupted_periods: dict[str, str] = {}
+        self._resolutions: dict[str, dict[str, Resolution]] = {}
 
     def verify_address(self, uid: str, *, claimed: str, source: str, is_restricted: bool) -> str:
         """Return a pod's IP address, using the address that its sidecar claims only if it is plausible."""
@@ -137,6 +186,26 @@ class RelayedPods:
         pod = self.index.find_pod(uid)
         if pod is not None and not pod.is_stopping:
             self.connected.add(uid)
+
+    def record_resolution(self, uid: str, name: str, resolution: Resolution) -> None:
+        resolutions = self._resolutions.setdefault(uid, {})
+        if len(resolutions) < MAX_RECORDED_NAMES:
+            resolutions[name] = resolution
+        if len(self._resolutions) > MAX_RECORDED_PODS:
+            del self._resolutions[next(iter(self._resolutions))]
+
+    def has_named(self, uid: str, namespace: str) -> bool:
+        """Return whether a pod has reached a namespace by naming it, rather than through an alias."""
+        return self._resolutions.get(uid, {}).get(namespace) == Resolution(namespace, Reason.NAMED)
+
+    def list_namespace_uses(self) -> list[NamespaceUse]:
+        uses = {
+            NamespaceUse(pod.workload, clean_text(name), clean_text(got.namespace), got.reason, got.alias)
+            for uid, resolutions in self._resolutions.items()
+            if (pod := self.index.find_pod(uid)) and not pod.is_stopping
+            for name, got in resolutions.items()
+        }
+        return list(uses)
 
     def record_denial(self, uid: str, detail: str, remedy: str) -> None:
         """Remember a pod's latest denial for each remedy, because an application can need several grants."""
@@ -165,7 +234,7 @@ class RelayedPods:
         """Store the interrupted periods that a pod's sidecar reported (see ``interrupted_starts``)."""
         self._interrupted_periods.pop(uid, None)
         self._interrupted_periods[uid] = periods[:MAX_PERIODS_LENGTH]
-        if len(self._interrupted_periods) > MAX_INTERRUPTED_PODS:
+        if len(self._interrupted_periods) > MAX_RECORDED_PODS:
             del self._interrupted_periods[next(iter(self._interrupted_periods))]
 
     def list_interrupted_starts(self) -> list[InterruptedStart]:
@@ -185,3 +254,4 @@ class RelayedPods:
                 self.connected.discard(pod.uid)
                 self._denials.pop(pod.uid, None)
                 self._interrupted_periods.pop(pod.uid, None)
+                self._resolutions.pop(pod.uid, None)

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
-from rollbook.patterns import WILDCARD
+from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.auth.core import permissions, role_records
 from rollbook_registry.auth.core.grant_evaluation import (
@@ -48,6 +48,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
         super().__init__(settings, check_records_known)
         self.is_enforced = settings.enforces_service_roles
         self.serves_nacos_http = serves_nacos_http
+        self._namespace_rules = settings.namespace_rules
         self.change_listeners: list[Callable[[], None]] = []
 
     def apply_changes(self, changes: Sequence[RecordChange]) -> bool:
@@ -60,6 +61,26 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
     def check_access(self, identity: ClientIdentity, key: ServiceKey, access: str) -> None:
         if self.is_enforced and not self.can_access(identity, key, access):
             self._refuse(identity, access, Phrase("service %(key)s", key=key), key)
+
+    def check_pod_namespace(self, identity: ClientIdentity, namespace: str) -> None:
+        """Check that a rule or a role opens a namespace's services to a pod. Defaults do not count."""
+        home, rules = identity.kubernetes_namespace, self._namespace_rules
+        if not rules.rules or not {WILDCARD, namespace}.isdisjoint(rules.list_namespaces(home)):
+            return
+        if any(
+            matches_wildcards(each.grant.namespace, namespace) for each in self._find_role_grants(identity)
+        ):
+            return
+        self._check_records_known()
+        raise Problem(
+            "forbidden",
+            f"Kubernetes namespace {home} is not allowed to use the services of the namespace {namespace} "
+            "(--kubernetes-namespaces)",
+            field="namespace",
+            accepted="a namespace that a rule or one of the pod's roles covers",
+            setting="--kubernetes-namespaces",
+            subject=namespace,
+        )
 
     def check_can_write_record(
         self, identity: ClientIdentity, key: ServiceKey, action: str, owner: str = ""

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from rollbook.errors import bad_value, missing_value
 from rollbook.model.identifiers import check_namespace
+from rollbook_common.kubernetes.namespace_aliases import NamespaceAlias, parse_aliases
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.auth.core.identity import PrivilegedAccounts
@@ -50,6 +51,12 @@ class AuthSettings(SettingsGroup):
         formula="For example, 'shop=public/orders-*,*=./*' lets pods in the Kubernetes namespace shop "
         "register services that start with 'orders-' in the Rollbook namespace public. It also lets every "
         "pod register in the Rollbook namespace named after its Kubernetes namespace.",
+    )
+    nacos_namespace_aliases: tuple[str, ...] = setting(
+        (),
+        "Comma-separated aliases of Nacos namespaces. Commands can write to a namespace that an alias leads "
+        "to, even if it has no records yet.",
+        formula="Use the same value as the webhook's --nacos-namespace-aliases.",
     )
     audience: str = setting(
         "rollbook",
@@ -124,7 +131,7 @@ class AuthSettings(SettingsGroup):
         self._check_accounts()
         if not self.audience:
             raise missing_value("--audience", "the audience of the clients' service account tokens")
-        _ = self.namespace_rules  # raises an error if a rule is invalid
+        _ = self.namespace_rules, self.namespace_aliases  # raises an error if one of them is invalid
         if self.service_roles and not self.needs_identity and not self.needs_login:
             raise bad_value(
                 "--service-roles", "true", "false while authentication is off (see --auth and --nacos-auth)"
@@ -175,6 +182,10 @@ class AuthSettings(SettingsGroup):
         return PrivilegedAccounts(
             self.operator_account, frozenset(self.administrator_accounts), self.bridge_account
         )
+
+    @functools.cached_property
+    def namespace_aliases(self) -> tuple[NamespaceAlias, ...]:
+        return parse_aliases(self.nacos_namespace_aliases, "--nacos-namespace-aliases")
 
     @functools.cached_property
     def namespace_rules(self) -> NamespaceRules:

@@ -26,6 +26,7 @@ from rollbook_common.kubernetes.pod_report_format import (
     RELAY_KEY,
     STARTED_KEY,
     STATE_KEY,
+    WORKLOAD_KEY,
     ReportedState,
     get_reported_pod,
 )
@@ -93,6 +94,11 @@ class NacosPod(msgspec.Struct, frozen=True):
     @property
     def full_name(self) -> str:
         return f"{self.report.entry.kubernetes_namespace}/{self.report.entry.instance_id}"
+
+    @property
+    def workload(self) -> str:
+        """The workload and its Kubernetes namespace, such as ``shop/deployment/orders``."""
+        return f"{self.report.entry.kubernetes_namespace}/{self.report.entry.metadata.get(WORKLOAD_KEY, '')}"
 
     @property
     def created_at(self) -> int:

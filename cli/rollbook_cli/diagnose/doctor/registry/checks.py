@@ -24,7 +24,7 @@ from rollbook_cli.diagnose.doctor.registry.installation import (
     check_notifications,
     check_security,
 )
-from rollbook_cli.diagnose.doctor.registry.nacos_clients import check_nacos_clients
+from rollbook_cli.diagnose.doctor.registry.nacos_clients import check_nacos_clients, describe_namespace_uses
 from rollbook_cli.diagnose.doctor.registry.overrides import check_overrides
 from rollbook_cli.diagnose.doctor.registry.ports import (
     check_certificate,
@@ -111,7 +111,7 @@ async def _check_nacos_clients(api: ApiClient) -> AsyncIterator[Finding]:
     except click.ClickException as error:
         yield Finding("warning", "Nacos clients", f"could not be checked: {error.message}")
         return
-    for fields in check_nacos_clients(report):
+    for fields in (*describe_namespace_uses(report), *check_nacos_clients(report)):
         yield Finding(*fields)
 
 

@@ -1,9 +1,18 @@
 """The checks of ``rollbook doctor`` for Nacos clients that cannot connect or can fail calls."""
 
+from collections import defaultdict
 from collections.abc import Iterator
 
 from rollbook_cli.diagnose.doctor.findings import ClusterFinding
 from rollbook_common.api.nacos_clients import NacosClientReport
+
+
+def describe_namespace_uses(report: NacosClientReport) -> Iterator[ClusterFinding]:
+    workloads = defaultdict(list)
+    for use in report.namespace_uses:
+        workloads[use.describe()].append(use.workload)
+    for text, names in workloads.items():
+        yield "ok", "Nacos namespace", f"{', '.join(names)} {text}", ""
 
 
 def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:

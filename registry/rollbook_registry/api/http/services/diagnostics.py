@@ -3,17 +3,18 @@
 import asyncio
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
 import msgspec
 from aiohttp import web
 
-from rollbook.model.identifiers import format_url_host
+from rollbook.model.identifiers import ServiceKey, format_url_host
+from rollbook.patterns import WILDCARD
 from rollbook_common.api.caller_shares import sort_caller_shares
 from rollbook_common.api.cluster_view import ClusterView
-from rollbook_common.api.nacos_clients import InstancePods, NacosClientReport
+from rollbook_common.api.nacos_clients import InstancePods, NacosClientReport, NamespaceUse, NamespaceUses
 from rollbook_common.api.private_instances import PrivateInstanceReport
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_common.api.responses import (
@@ -77,6 +78,10 @@ def _can_see_errors(context: ApiContext, viewer: ClientIdentity) -> bool:
     # With --auth none and --nacos-auth true, the native API is open but configuration names are protected.
     is_open = viewer.role is Role.UNRESTRICTED and not context.settings.needs_login
     return is_open or viewer.role in {Role.ADMINISTRATOR, Role.OPERATOR}
+
+
+def _merge_namespace_uses(reports: Iterable[NacosClientReport | None]) -> list[NamespaceUse]:
+    return sorted({use for report in reports if report is not None for use in report.namespace_uses})
 
 
 class DiagnosticsApi:
@@ -236,6 +241,33 @@ class DiagnosticsApi:
 
     @route(
         "GET",
+        "/services/{service}/nacos-namespaces",
+        ResponseSpec(200, "The namespaces of the service's workloads.", type=NamespaceUses),
+        parameters=parameters.SERVICE_PARAMETERS,
+    )
+    async def list_namespace_uses(self, _: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the Nacos namespaces that a service's workloads have requested, and what they mean."""
+        catalog = self._registry.catalog
+        service = catalog.get_service(parameters.build_service_key(values))
+        instances = list(service.instances.values()) if service is not None else []
+        workloads = {
+            pod.workload
+            async for each in paced(instances)
+            if (pod := catalog.groups.nacos_pods.find_pod_at(each.ip))
+        }
+        reports = await self._collect_nacos_clients() if workloads else {}
+        uses = _merge_namespace_uses(reports.values())
+        return make_json_response(NamespaceUses(uses=[use for use in uses if use.workload in workloads]))
+
+    async def _collect_nacos_clients(self) -> dict[int, NacosClientReport | None]:
+        return await collect_reports(
+            self._replication,
+            lambda others: others.ask_nacos_clients(timeout=REPLICA_TIMEOUT),
+            self._describe_nacos_clients,
+        )
+
+    @route(
+        "GET",
         "/services/{service}/private-instances",
         ResponseSpec(200, "The private instances.", type=PrivateInstanceReport),
         parameters=parameters.SERVICE_PARAMETERS,
@@ -273,11 +305,7 @@ class DiagnosticsApi:
     async def list_nacos_client_problems(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the Nacos clients that cannot connect, or can fail calls during a rolling update."""
         can_read = await find_service_filter(request)
-        reports = await collect_reports(
-            self._replication,
-            lambda others: others.ask_nacos_clients(timeout=REPLICA_TIMEOUT),
-            self._describe_nacos_clients,
-        )
+        reports = await self._collect_nacos_clients()
         answered = [report for report in reports.values() if report is not None]
         foreign = dict.fromkeys(found for report in answered for found in report.foreign_addresses)
         callers = {ref.service_key: ref for report in answered for ref in report.spring_callers}
@@ -304,6 +332,11 @@ class DiagnosticsApi:
             NacosClientReport(
                 connection_problems=problems,
                 other_servers=others,
+                namespace_uses=[
+                    use
+                    for use in _merge_namespace_uses(answered)
+                    if can_read(ServiceKey(use.namespace, WILDCARD, WILDCARD))
+                ],
                 interrupted_starts=starts,
                 foreign_addresses=[found for found in foreign if can_read(found.instance.service_key)],
                 spring_callers=[callers[key] for key in sorted(callers) if can_read(key)],

@@ -266,13 +266,8 @@ class NacosConnection:
             send=stream.send_payload,
             clock=clock,
             is_application=not peer.kind.is_bridge,
-            default_namespace=self.default_namespace,
+            aliased_namespaces=peer.pod.aliased_namespaces if peer.pod else (DEFAULT_NAMESPACE,),
         )
-
-    @property
-    def default_namespace(self) -> str:
-        """The namespace that the default Nacos namespace stands for on this connection."""
-        return self.peer.pod.namespace if self.peer.pod else DEFAULT_NAMESPACE
 
     @property
     def shares(self) -> SharePlanner:

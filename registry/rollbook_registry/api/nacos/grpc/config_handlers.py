@@ -199,8 +199,9 @@ class ConfigRequestHandlers:
         if connection.is_closed:
             return messages.ConfigFuzzyWatchResponse()
         if connection.config_watcher is None:
+            pod = connection.peer.pod
             connection.config_watcher = ConfigWatcher(
-                self._watches, connection.stream.send_unacknowledged, connection.default_namespace
+                self._watches, connection.stream.send_unacknowledged, pod.resolve_namespace if pod else None
             )
         await self._watches.watch_pattern(
             connection.config_watcher,

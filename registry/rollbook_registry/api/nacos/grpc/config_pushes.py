@@ -10,7 +10,7 @@ therefore repeated until the client has the current content. They must stop at t
 an up-to-date Python client makes it poll every 5 seconds until the next change.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 import msgspec
@@ -31,6 +31,9 @@ PUSH_TIMEOUT: Final = 10.0
 The Go client never unsubscribes, and simply stops acknowledging pushes instead. The connection is left open
 because the client may have other listeners.
 """
+
+MAX_SPELLINGS: Final = 16
+"""The number of names under which one connection can listen in a namespace, which a wildcard alias allows."""
 
 MAX_PUSHES: Final = 64
 """Maximum number of unacknowledged pushes per client.
@@ -61,12 +64,11 @@ class GrpcConfigListener(ConfigListener):
     __slots__ = (
         "_center",
         "_clock",
-        "_default_names",
-        "_default_namespace",
         "_fetching",
         "_pushes",
         "_repeats",
         "_send",
+        "_spellings",
         "_waiting",
         "is_closed",
     )
@@ -79,7 +81,7 @@ class GrpcConfigListener(ConfigListener):
         send: Callable[[bytes], None],
         clock: Callable[[], float],
         is_application: bool = True,
-        default_namespace: str = DEFAULT_NAMESPACE,
+        aliased_namespaces: Iterable[str] = (DEFAULT_NAMESPACE,),
     ) -> None:
         super().__init__(client, protocol="grpc", is_application=is_application)
         self._center = center
@@ -90,11 +92,9 @@ class GrpcConfigListener(ConfigListener):
         self._repeats: dict[ConfigKey, _Repeat] = {}
         self._fetching: set[ConfigKey] = set()
         """The configurations that a listen response reported as changed, which the client fetches next."""
-        # Clients look up a pushed configuration under the namespace name that they subscribed with, which is
-        # either "" or "public" for the default namespace. Python clients share connections, so a single
-        # connection can use both names.
-        self._default_names: dict[str, None] = {}
-        self._default_namespace = default_namespace
+        # Clients look up a pushed configuration under the namespace name that they subscribed with, such as
+        # "", "public", or an alias. Python clients share connections, which then use several names.
+        self._spellings: dict[str, tuple[str, ...]] = dict.fromkeys(aliased_namespaces, ())
         self.is_closed = False
 
     def listen(self, key: ConfigKey, md5: str, tenant: str, *, compare: bool = True) -> bool:
@@ -107,8 +107,9 @@ class GrpcConfigListener(ConfigListener):
             self._center.subscriptions.subscribe(self, key, md5)
             if current != md5:
                 self._center.subscriptions.set_notified(self, key, current)
-        if key.namespace == self._default_namespace:
-            self._default_names[tenant.strip()] = None
+        spellings = self._spellings.get(key.namespace)
+        if spellings is not None and tenant.strip() not in spellings:
+            self._spellings[key.namespace] = (tenant.strip(), *spellings)[:MAX_SPELLINGS]
         self._end_push(key)
         if md5 == current:
             self._fetching.discard(key)
@@ -181,7 +182,7 @@ class GrpcConfigListener(ConfigListener):
 
     def _push_change(self, key: ConfigKey, md5: str) -> None:
         self._pushes[key] = _Push(md5, self._clock())
-        for tenant in self._default_names if key.namespace == self._default_namespace else (key.namespace,):
+        for tenant in self._spellings.get(key.namespace, (key.namespace,)):
             message = ConfigChangeNotify(
                 request_id=f"{_PUSH_ID_PREFIX}{md5}/{key}",
                 data_id=key.data_id,

@@ -40,9 +40,9 @@ class ServiceWatches(FuzzyWatches[ServiceKey, Pattern]):
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.NamingFuzzyWatchRequest
     ) -> messages.NacosResponse:
         """Start or cancel a watch on the set of services whose names match a pattern."""
-        pattern = request.group_key_pattern or ""
+        pattern, pod = request.group_key_pattern or "", connection.peer.pod
         watcher = connection.service_watcher or ServiceWatcher(
-            self, connection.stream.send_unacknowledged, connection.default_namespace
+            self, connection.stream.send_unacknowledged, pod.resolve_service_namespace if pod else None
         )
         connection.service_watcher = watcher
         if request.watch_type == "CANCEL_WATCH":

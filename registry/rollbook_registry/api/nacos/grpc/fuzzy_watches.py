@@ -31,6 +31,9 @@ MAX_PATTERN_LENGTH: Final = 1024
 
 
 class WatchPattern[K](Protocol):
+    @property
+    def namespace(self) -> str: ...
+
     def matches(self, key: K, /) -> bool: ...
 
 
@@ -40,15 +43,18 @@ class FuzzyWatcher[K: (ServiceKey, ConfigKey), P: WatchPattern[Any]]:
     Attributes:
         patterns: The parsed patterns, keyed by the string that the client sent.
         known: The names that the client is assumed to have.
-        default_namespace: The namespace that the default Nacos namespace stands for on this connection.
+        resolve_namespace: Returns the Rollbook namespace for a Nacos namespace, if the client is relayed.
     """
 
     def __init__(
-        self, watches: FuzzyWatches[K, P], send: Callable[[bytes], None], default_namespace: str
+        self,
+        watches: FuzzyWatches[K, P],
+        send: Callable[[bytes], None],
+        resolve_namespace: Callable[[str], str] | None,
     ) -> None:
         self._watches: FuzzyWatches[K, P] = watches
         self._send = send
-        self.default_namespace = default_namespace
+        self.resolve_namespace = resolve_namespace
         self.identity: ClientIdentity
         self.patterns: dict[str, P] = {}
         self.known: set[K] = set()
@@ -106,8 +112,8 @@ class FuzzyWatcher[K: (ServiceKey, ConfigKey), P: WatchPattern[Any]]:
 
     def _spell(self, key: K, text: str) -> K:
         """Return the key with the namespace that the client asked for. Clients ignore other namespaces."""
-        if key.namespace == self.default_namespace and _split_pattern(text)[0] == DEFAULT_NAMESPACE:
-            return key._replace(namespace=DEFAULT_NAMESPACE)
+        if self.resolve_namespace and key.namespace == self.patterns[text].namespace:
+            return key._replace(namespace=_split_pattern(text)[0])
         return key
 
     def _update_known(self, key: K, pattern: P | None = None) -> bool:
@@ -177,7 +183,7 @@ class FuzzyWatches[K: (ServiceKey, ConfigKey), P: WatchPattern[Any]](ABC):
                 has too many patterns.
         """
         requested, group, name_pattern = _split_pattern(text)
-        namespace = watcher.default_namespace if requested == DEFAULT_NAMESPACE else requested
+        namespace = watcher.resolve_namespace(requested) if watcher.resolve_namespace else requested
         pattern = self._make_pattern(namespace, group, name_pattern)
         if text not in watcher.patterns and len(watcher.patterns) >= self._max_patterns:
             raise over_limit(

@@ -178,11 +178,11 @@ class RequestDispatcher:
 
 
 def _apply_pod_namespace(body: messages.NacosRequest, pod: RelayedPod | None) -> messages.NacosRequest:
-    """Move a request into the pod's namespace. Listen requests are moved by their handler."""
+    """Resolve a relayed request's namespace. The handlers of listeners and watches do this themselves."""
     if pod is None:
         return body
     if isinstance(body, messages.NamingRequest):
-        return msgspec.structs.replace(body, namespace=pod.resolve_namespace(body.namespace or ""))
+        return msgspec.structs.replace(body, namespace=pod.resolve_service_namespace(body.namespace or ""))
     if isinstance(body, messages.ConfigRequest):
         return msgspec.structs.replace(body, tenant=pod.resolve_namespace(body.tenant or ""))
     return body

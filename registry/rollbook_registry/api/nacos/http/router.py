@@ -30,6 +30,7 @@ from rollbook_registry.api.nacos.http.call_table import make_call_table
 from rollbook_registry.api.nacos.http.call_types import FormHandler, NacosCall, PreparedCall
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
 from rollbook_registry.api.nacos.http.configs.call_table import make_config_calls
+from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant
 from rollbook_registry.api.nacos.http.configs.zip_uploads import read_upload
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, problem_to_nacos_error
 from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches, ServerStateHandlers
@@ -90,6 +91,10 @@ _RESTRICTED_ACCOUNT_ROLES: Final = frozenset({Role.POD, Role.ACCOUNT, Role.BRIDG
 
 class AccessDenied(Exception):  # noqa: N818  # named after the response
     """Produces a 403 response with a Nacos authentication error message."""
+
+
+_WITHOUT_NAMESPACE: Final = re.compile(r"^/v1/cs/configs/listener$|/ns/(operator|ops)/|/health$")
+"""Calls that concern the whole server, and long polls, whose handler resolves the namespace of each entry."""
 
 
 class NacosHttpApi:
@@ -187,7 +192,7 @@ class NacosHttpApi:
             if path_parameters:
                 parameters = parameters.with_parameters(path_parameters)
             pod = get_relayed_pod(get_connection(request))
-            parameters = _apply_pod_namespace(parameters, pod)
+            parameters = _apply_pod_namespace(path, parameters, pod)
             describe_http_call(get_audited_request(), f"{method} {path}", parameters.values)
             client_ip = request.remote or ""
             parameters = await self._add_upload_credentials(request, call, parameters, upload_turn)
@@ -460,12 +465,15 @@ def _record_rejection(request: web.Request, error: NacosError | AccessDenied) ->
         _note_pod_error(request, problem)
 
 
-def _apply_pod_namespace(parameters: Parameters, pod: RelayedPod | None) -> Parameters:
-    if pod is None:
+def _apply_pod_namespace(path: str, parameters: Parameters, pod: RelayedPod | None) -> Parameters:
+    """Resolve the namespace of a relayed request about services or configurations."""
+    if pod is None or _WITHOUT_NAMESPACE.search(path):
         return parameters
-    requested = parameters.get_text("tenant") or parameters.get_namespace_id()
-    namespace = pod.resolve_namespace(requested)
-    if namespace == requested:
+    if "/cs/" in path:
+        namespace = pod.resolve_namespace(get_tenant(parameters))
+    elif "/ns/" in path or path.startswith("/prometheus"):
+        namespace = pod.resolve_service_namespace(parameters.get_namespace_id())
+    else:
         return parameters
     return parameters.with_parameters({"tenant": namespace, "namespaceId": namespace})
 
