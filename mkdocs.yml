@@ -63,6 +63,7 @@ nav:
   - Concepts:
       - concepts/overview.md
       - concepts/services.md
+      - concepts/namespaces.md
       - concepts/draining.md
       - concepts/load-balancing.md
       - concepts/failures.md

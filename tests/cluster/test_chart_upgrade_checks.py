@@ -114,6 +114,8 @@ GUARDED_VALUES = [
     ("registry.nacos.contextPath", "/registry", ""),
     ("registry.service.type", "NodePort", "ClusterIP"),
     ("replacedNacosServers", ["nacos.infra.svc:8848", "nacos"], []),
+    ("nacosNamespaceAliases", ["prod/dev=prod", "*/*=."], []),
+    ("keepDubboAddresses", True, False),
     ("endpointSlices.enabled", True, False),
 ]
 

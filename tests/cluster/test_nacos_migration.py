@@ -1,7 +1,8 @@
 """Applications that name an old Nacos server move to Rollbook with only `rollbook.io/nacos-client`.
 
-The release has `values-production.yaml` and the values from the Spring tutorial. The old server is a second
-registry behind the Service `nacos`, and each server has different content, which shows whom a client asks.
+The release has `values-production.yaml` and the changelog's values for redirected applications. The old
+server is a second registry behind the Service `nacos`. Each server has different content, which shows whom a
+client asks.
 """
 
 import contextlib
@@ -13,9 +14,8 @@ import urllib.error
 import urllib.request
 
 import pytest
-import yaml
 from tests.support.network.certificates import Authority
-from tests.support.programs.doc_examples import blocks
+from tests.support.programs.doc_examples import read_namespace_steps
 from tests.support.timeouts import TIMEOUT
 
 from scenes.java_pods import (
@@ -127,12 +127,11 @@ def cli(cluster, images, kubectl, helm, tmp_path_factory):
         return kubectl(*command, namespace=RELEASE_NAMESPACE, **options)
 
     directory = tmp_path_factory.mktemp("release")
-    tutorial = [
-        each.text for each in blocks("docs/getting-started/spring-cloud.md") if each.language == "yaml"
-    ]
-    values = yaml.safe_load(tutorial[0])
-    del values["image"]
-    values["replacedNacosServers"].append(f"nacos.infra:{OTHER_PORT}")
+    values = {
+        "replacedNacosServers": ["nacos.infra.svc:8848", f"nacos.infra:{OTHER_PORT}"],
+        "kubernetesNamespaces": ["shop=dev/*", "shop=public/*", "*=./*"],
+        **read_namespace_steps()[2],
+    }
     (directory / "values.yaml").write_text(json.dumps(values))
     own_values = f"--values={directory / 'values.yaml'}"
     with production_release(cluster, kubectl, helm, Authority(directory), own_values, replicated=False):

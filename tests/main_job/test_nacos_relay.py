@@ -457,9 +457,7 @@ async def test_a_denial_suggests_only_a_namespace_rule_if_no_role_is_needed(scen
     client = await scene.connect()
     await ask_about_config(client, "ConfigQueryRequest", "dubbo.properties", "dubbo", "")
     (first,) = await scene.problems()
-    assert first["remedy"].startswith(
-        'To grant access, append "shop=public/*" to the chart value kubernetesN'
-    )
+    assert 'append "shop=public/*" to the chart value kubernetesNamespaces' in first["remedy"]
     if is_dubbo:
         await ask_about_config(client, "ConfigPublishRequest", "shop.Greeter", "mapping", "", content="a")
     await register(client, namespace="public")

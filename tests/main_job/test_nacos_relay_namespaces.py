@@ -1,20 +1,25 @@
-"""The relay moves requests for the default Nacos namespace into the pod's Rollbook namespace."""
+"""Each Nacos API resolves the namespace of a relayed request, and Rollbook reports the result."""
 
 import asyncio
 import contextlib
+import html
 import json
+import re
+import sys
 from urllib.parse import unquote
 
 import pytest
 from tests.support.nacos.grpc_client import ports
-from tests.support.nacos.relay_scene import INSTANCE_PATH, POD_IP, Scene, register
+from tests.support.nacos.relay_scene import INSTANCE_PATH, POD_IP, UID, Scene, register
 from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.model.configs import compute_md5
+from rollbook_common.kubernetes.pod_report_format import WORKLOAD_KEY, ReportedState
 
 pytestmark = pytest.mark.slow
 
-DEFAULT_NAMES = ("", "public")
+DEFAULT_NAMES = ("", "public", "dev")
+"""The names that mean the pod's namespace. An alias covers the last one."""
 CONFIG = {"dataId": "app.yaml", "group": "DEFAULT_GROUP"}
 OTHER_PORTS = {"public": 1001, "bank": 1002}
 
@@ -24,9 +29,9 @@ async def start_scene(launcher, tmp_path):
     """Start a pod that can use every namespace, so that a request that is not moved would succeed."""
     async with contextlib.AsyncExitStack() as stack:
 
-        async def start(**variables):
+        async def start(rules=("*=./*", "*=*/*"), settings=(), **variables):
             scene = Scene(launcher, stack, tmp_path)
-            await scene.start(variables=variables, kubernetes_namespaces=("*=./*", "*=*/*"))
+            await scene.start(variables=variables, kubernetes_namespaces=rules, **dict(settings))
             for namespace in ("shop", "public", "bank"):
                 await scene.publish(namespace, f"from: {namespace}")
             for namespace, port in OTHER_PORTS.items():
@@ -38,7 +43,7 @@ async def start_scene(launcher, tmp_path):
 
 @pytest.fixture
 async def scene(start_scene):
-    return await start_scene(NACOS_NAMESPACE="shop")
+    return await start_scene(NAMESPACE="shop", NACOS_ALIASES="shop/dev=.")
 
 
 async def add_instance(scene, namespace, port, service="orders"):
@@ -93,7 +98,7 @@ async def test_grpc_client_reads_and_watches_the_configurations_of_its_pod(scene
 
 
 async def test_dubbo_publishes_its_metadata_in_the_namespace_of_its_pod(start_scene):
-    scene = await start_scene(NACOS_NAMESPACE="shop", NACOS_DUBBO="true")
+    scene = await start_scene(NAMESPACE="shop", NACOS_DUBBO="true", NACOS_ALIASES="*/*=.")
     client = await scene.connect()
     for number, default in enumerate(DEFAULT_NAMES):
         _, body = await client.ask(
@@ -104,10 +109,12 @@ async def test_dubbo_publishes_its_metadata_in_the_namespace_of_its_pod(start_sc
         assert await scene.http("POST", "/nacos/v1/cs/configs", **form) == (200, "true")
     catalog = scene.registry.server.configs.catalog
     counts = {name: len(list(catalog.iter_configs(name))) for name in ("shop", "public")}
-    assert counts == {"shop": 5, "public": 1}
+    assert counts == {"shop": 7, "public": 1}
 
 
-@pytest.mark.parametrize("default", [{}, {"namespaceId": ""}, {"namespaceId": "public"}], ids=str)
+@pytest.mark.parametrize(
+    "default", [{}, {"namespaceId": ""}, {"namespaceId": "public"}, {"namespaceId": "dev"}], ids=str
+)
 async def test_http_client_registers_and_discovers_in_the_namespace_of_its_pod(scene, default):
     async def call(method, path, **parameters):
         status, text = await scene.http(method, path, **{"serviceName": "orders"} | default | parameters)
@@ -165,29 +172,144 @@ async def test_http_client_reads_and_polls_the_configurations_of_its_pod(scene, 
     assert unquote(poll.result()[1]).strip() == "\x02".join([*CONFIG.values(), *tenant]) + "\x01"
 
 
-async def test_redirected_application_keeps_the_default_namespace(start_scene):
-    # The webhook sets no namespace for a pod that it redirects with replacedNacosServers.
-    scene = await start_scene(HOME_NAMESPACE="shop")
+LOOKUPS = [
+    f"{INSTANCE_PATH}/list?namespaceId=bank",
+    f"{INSTANCE_PATH}/list?namespaceId=bank&tenant=shop",
+    f"{INSTANCE_PATH}?namespaceId=bank&ip=127.0.0.9&port=1002",
+    "/nacos/v1/ns/service/list?namespaceId=bank&pageNo=1&pageSize=9",
+    "/nacos/v1/ns/catalog/instances?namespaceId=bank&clusterName=DEFAULT&pageNo=1&pageSize=9",
+    "/nacos/v2/ns/instance/list?namespaceId=bank",
+    "/nacos/v3/client/ns/instance/list?namespaceId=bank",
+    "/nacos/prometheus/namespaceId/bank",
+]
+
+
+@pytest.mark.parametrize("service_roles", [True, False])
+async def test_a_lookup_in_another_namespace_needs_a_rule_or_a_role_for_services(start_scene, service_roles):
+    async def look_up():
+        statuses = {(await scene.http("GET", path, serviceName="orders"))[0] for path in LOOKUPS}
+        watch = {"groupKeyPattern": "bank>>*>>*", "watchType": "WATCH"}
+        responses = [
+            await client.about("ServiceQueryRequest", namespace="bank"),
+            await client.about("ServiceListRequest", namespace="bank", pageNo=1, pageSize=9),
+            await client.about("SubscribeServiceRequest", namespace="bank", subscribe=True),
+            await client.ask("NamingFuzzyWatchRequest", **watch),
+        ]
+        return statuses | {body["errorCode"] or 200 for _, body in responses}
+
+    async def grant(**grants):
+        await scene.as_operator(
+            "PUT", "/roles/r", json.dumps({"service_accounts": ["shop/default"]} | grants)
+        )
+
+    scene = await start_scene(["*=./*"], {"service_roles": service_roles}, NAMESPACE="shop")
     client = await scene.connect()
-    for default in DEFAULT_NAMES:
-        assert await register(client, namespace=default) == 0
-        assert await query_ports(client, default) == [1001, 8080]
-        assert await read_config(client, default) == "from: public"
-        assert (await scene.http("GET", "/nacos/v1/cs/configs", tenant=default, **CONFIG))[
-            1
-        ] == "from: public"
-    assert scene.instances() == []
+    assert await look_up() == {403}
+    # Naming a namespace in the sidecar's own API is a deliberate choice.
+    async with scene.launcher.http.get(
+        f"http://127.0.0.1:{scene.sidecar.port}/services/orders?namespace=bank"
+    ) as response:
+        assert [each["port"] for each in (await response.json())["instances"]] == [1002]
+    await grant(grants=[{"access": "read", "namespace": "bank"}])
+    assert (await read_config(client, "bank"), await look_up()) == ("from: bank", {403})
+    await grant(service_grants=[{"access": "read", "namespace": "bank"}])
+    assert await look_up() == {200}
+
+
+@pytest.mark.parametrize("denied", ["lookup", "registration", "configuration"])
+async def test_a_denial_offers_both_an_alias_and_a_rule(start_scene, denied):
+    scene = await start_scene(["*=./*"], NAMESPACE="shop")
+    client = await scene.connect()
+    match denied:
+        case "lookup":
+            await client.about("ServiceQueryRequest", namespace="bank")
+        case "registration":
+            await register(client, namespace="bank")
+        case "configuration":
+            await read_config(client, "bank")
+    (problem,) = await scene.problems()
+    alias, rule = problem["remedy"].split(". ")[:2]
+    assert (
+        alias
+        == 'To keep environments separate, add "shop/bank=shop" to the chart value nacosNamespaceAliases'
+    )
+    assert 'with every other environment that uses bank, append "shop=bank/*"' in rule
+
+    await scene.sidecar.end()
+    await scene.start_sidecar(NAMESPACE="shop", NACOS_ALIASES="shop/bank=shop")
+    assert await read_config(await scene.connect(), "bank") == "from: shop"
+
+
+async def test_a_denial_offers_only_a_rule_if_an_alias_has_led_to_the_namespace(start_scene):
+    scene = await start_scene(["*=./*"], NAMESPACE="shop", NACOS_ALIASES="shop/dev=bank")
+    await read_config(await scene.connect(), "dev")
+    (problem,) = await scene.problems()
+    assert '"shop=bank/*"' in problem["remedy"]
+    assert "nacosNamespaceAliases" not in problem["remedy"]
+
+
+async def test_one_connection_receives_a_push_under_each_name_that_it_listens_to(scene):
+    client = await scene.connect()
+    for tenant in ("dev", "", "shop"):
+        context = CONFIG | {"tenant": tenant, "md5": compute_md5(b"from: shop")}
+        await client.ask("ConfigBatchListenRequest", listen=True, configListenContexts=[context])
+    await scene.publish("shop", "from: elsewhere")
+    pushes = [(await client.hear("ConfigChangeNotifyRequest"))[1] for _ in range(3)]
+    assert {push.get("tenant", "") for push in pushes} == {"dev", "", "shop"}
+
+
+async def test_describe_doctor_and_the_console_show_what_each_workload_asked_for(scene, tmp_path):
+    async def run_cli(*arguments):
+        (tmp_path / "admin").write_text(scene.operator_token)
+        options = (
+            "--at",
+            scene.registry.url,
+            "--ca",
+            scene.authority.pem,
+            "--token-file",
+            tmp_path / "admin",
+        )
+        command = (sys.executable, "-m", "rollbook_cli", *arguments, *options)
+        process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+        return (await process.communicate())[0].decode()
+
+    await scene.report_pod(**{WORKLOAD_KEY: "deployment/orders"})
+    client = await scene.connect()
+    await register(client, namespace="dev")
+    await read_config(client, "bank")
+    # Requests that concern no namespace must not count as requests for the default one.
+    await scene.http("GET", "/nacos/v1/ns/operator/metrics")
+    await scene.http("POST", "/nacos/v1/auth/users/login", username="old", password="old")
+    assert len((await scene.as_operator("GET", "/client-problems"))["namespace_uses"]) == 2
+    await read_config(client, "")
+
+    expected = [
+        ("bank", "bank", "no alias matches, so the name means itself"),
+        ("dev", "shop", "the alias shop/dev=. applies"),
+        ("public", "shop", "the default Nacos namespace means the pod's namespace"),
+    ]
+    for output in await asyncio.gather(run_cli("describe", "orders", "-n", "shop"), run_cli("doctor")):
+        for name, namespace, reason in expected:
+            assert f"shop/deployment/orders asked for {name} and got {namespace}, because {reason}" in output
+    _, page, _ = await scene.registry.request("GET", "/console/namespaces", token=scene.operator_token)
+    text = " ".join(html.unescape(re.sub("<[^>]*>", " ", page)).split())
+    for name, namespace, reason in expected:
+        assert f"shop/deployment/orders {name} {namespace} {reason[0].upper()}{reason[1:]}" in text
+
+    await scene.report_pod(state=ReportedState.DRAINING)
+    await until(lambda: scene.registry.catalog.groups.nacos_pods.find_pod(UID).is_stopping)
+    assert (await scene.as_operator("GET", "/client-problems"))["namespace_uses"] == []
 
 
 async def test_the_namespace_of_a_sidecar_grants_no_permissions(launcher, tmp_path):
     async with contextlib.AsyncExitStack() as stack:
-        scene = await Scene(launcher, stack, tmp_path).start(variables={"NACOS_NAMESPACE": "bank"})
+        scene = await Scene(launcher, stack, tmp_path).start(variables={"NAMESPACE": "bank"})
         await scene.publish("bank", "from: bank")
         assert await register(await scene.connect(), namespace="") == 403
         assert (await scene.http("GET", "/nacos/v1/cs/configs", **CONFIG))[0] == 403
 
 
-@pytest.mark.parametrize("spelling", ["public", "shop"])
+@pytest.mark.parametrize("spelling", ["public", "shop", "dev"])
 @pytest.mark.parametrize(
     ("kind", "field", "template"),
     [("Naming", "serviceKey", "{0}@@DEFAULT_GROUP@@{1}"), ("Config", "groupKey", "{1}+DEFAULT_GROUP+{0}")],

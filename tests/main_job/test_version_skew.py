@@ -1,6 +1,7 @@
 """Mixes the current programs with those of the oldest revision that can be upgraded, as an upgrade does."""
 
 import asyncio
+import itertools
 import json
 import socket
 import subprocess
@@ -9,13 +10,23 @@ import sys
 import pytest
 from tests.support import timeouts
 from tests.support.kubernetes.chart_renderer import OLDEST_REVISION, ROOT
+from tests.support.kubernetes.fake_api_server import make_pod
+from tests.support.kubernetes.injected_pods import (
+    apply,
+    env_of,
+    make_unscheduled_pod,
+    read_requested_namespace,
+)
 from tests.support.kubernetes.rollbook_processes import Sidecar, pod_at, until
 from tests.support.network.ports import free_port
 from tests.support.platforms.markers import requires_proc
+from tests.support.programs.doc_examples import read_namespace_steps
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
 from tests.support.timeouts import NEVER, TIMEOUT
 
 from rollbook import Client, Entry
+from rollbook_common.kubernetes.namespace_aliases import parse_aliases, resolve_nacos_namespace
+from rollbook_common.kubernetes.pods import read_environment
 
 pytestmark = pytest.mark.slow
 
@@ -267,3 +278,66 @@ async def test_the_current_operator_works_with_the_oldest_registry(oldest, launc
         await wait_for_ports(registry, 1)
         await operator.end()
         assert registry.logged_errors() == []
+
+
+WEBHOOK_PROGRAM = """
+import json, sys
+from rollbook_operator.webhook.core.injection import inject_sidecar
+from rollbook_operator.webhook.settings import WebhookSettings
+
+for flags, pod in json.load(sys.stdin):
+    flags = {name: tuple(value) if isinstance(value, list) else value for name, value in flags.items()}
+    settings = WebhookSettings(sidecar_image="sidecar", **flags).create_sidecar_settings()
+    print(json.dumps(inject_sidecar(pod, settings, "secret", "shop").patch))
+"""
+EARLIER_SETUPS = [
+    # For each row of the changelog's table: the names in the jars, the replaced servers, and the annotations.
+    ([""], [], [{}, {"rollbook.io/namespace": "test"}]),
+    (["", "public", "dev"], [], [{}, {"rollbook.io/namespace": "test"}]),
+    (["", "public", "dev"], ["nacos.infra"], [{}]),
+    (["", "public", "dev"], ["nacos.infra"], [{"rollbook.io/namespace": "test"}]),
+]
+
+
+def test_the_values_in_the_changelog_keep_each_nacos_application_in_its_namespace(prelude):
+    def admit(program, cases):
+        requests = json.dumps([(flags, pod) for flags, pod, *_ in cases])
+        command = [sys.executable, "-c", program]
+        done = subprocess.run(command, input=requests, text=True, stdout=subprocess.PIPE, check=True)
+        for (_, pod, framework, name), line in zip(cases, done.stdout.splitlines(), strict=True):
+            admitted = apply(pod, json.loads(line))
+            variables = read_environment(admitted["spec"]["containers"][0])
+            yield read_requested_namespace(variables, framework, name) or "public", env_of(admitted)
+
+    before, after = [], []
+    for values, (names, servers, choices) in zip(read_namespace_steps(), EARLIER_SETUPS, strict=True):
+        step = {
+            "nacos_namespace_aliases": values.get("nacosNamespaceAliases", []),
+            "keep_dubbo_addresses": values.get("keepDubboAddresses", False),
+        }
+        for rules, framework, name, chosen in itertools.product(
+            (["*=./*"], ["shop=retail/*", "shop=dev/*", "shop=public/*"]),
+            ("spring", "dubbo", "other"),
+            names,
+            choices,
+        ):
+            flags = {"kubernetes_namespaces": rules, "replaced_nacos_servers": servers}
+            pod = make_unscheduled_pod(make_pod, annotations={"rollbook.io/nacos-client": framework} | chosen)
+            # The changelog asks for an exception for a name that another kind of client uses.
+            aliases = step["nacos_namespace_aliases"]
+            exception = ["shop/dev=dev"] if framework == "other" and aliases else []
+            before.append((flags, pod, framework, name))
+            after.append(
+                (flags | step | {"nacos_namespace_aliases": exception + aliases}, pod, framework, name)
+            )
+
+    earlier = [
+        sidecar.get("ROLLBOOK_NACOS_NAMESPACE", name) if name == "public" else name
+        for name, sidecar in admit(prelude + WEBHOOK_PROGRAM, before)
+    ]
+    assert set(earlier) == {"shop", "retail", "test", "dev", "public"}
+    for case, expected, (name, sidecar) in zip(after, earlier, admit(WEBHOOK_PROGRAM, after), strict=True):
+        aliases = parse_aliases(filter(None, sidecar.get("ROLLBOOK_NACOS_ALIASES", "").split(",")), "aliases")
+        assert resolve_nacos_namespace(name, sidecar["ROLLBOOK_NAMESPACE"], aliases).namespace == expected, (
+            case
+        )

@@ -43,3 +43,12 @@ def sidecar_of(pod):
 
 def env_of(pod):
     return {e["name"]: e.get("value", e.get("valueFrom")) for e in sidecar_of(pod)["env"]}
+
+
+def read_requested_namespace(variables, framework, packaged):
+    """Return the Nacos namespace that an application asks for, given the one in its jar and its variables."""
+    if framework == "spring":
+        return variables.get("SPRING_CLOUD_NACOS_DISCOVERY_NAMESPACE", packaged)
+    if framework == "dubbo" and "DUBBO_REGISTRY_ADDRESS" in variables:
+        return variables["DUBBO_REGISTRY_ADDRESS"].partition("?namespace=")[2]
+    return packaged

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
+import yaml
 from tests.support.network import loopback
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import LoggedProcess
@@ -267,3 +268,10 @@ def _output_matches(expected: str, output: str) -> bool:
     if expected.startswith("{"):
         return {*re.findall(r'"(\w+)":', expected)} <= {*re.findall(r'"(\w+)":', output)}
     return not expected or expected.replace("laptop", socket.gethostname()).split() == output.split()
+
+
+def read_namespace_steps():
+    """Return the chart values in each row of the changelog's table for the namespaces of applications."""
+    table = (ROOT / "CHANGELOG.md").read_text().partition("| Setup | Values |\n|---|---|\n")[2]
+    cells = [row.split("|")[2] for row in table.partition("\n\n")[0].splitlines()]
+    return [yaml.safe_load("\n".join(re.findall("`(.+?)`", cell))) or {} for cell in cells]

@@ -173,7 +173,7 @@ async def test_the_spring_tutorial_works_with_a_registry_that_requires_logins(tm
             text = command.text.replace("-u nacos", "-u nacos --password-file password")
             text = text.replace("config import", "config import --yes")
             await reader.follow(Command(text, command.output))
-        await reader.follow(Command("rollbook config get orders.yaml -n dev", "currency: EUR"))
+        await reader.follow(Command("rollbook config get orders.yaml -n shop", "currency: EUR"))
 
 
 def test_user_pages_are_run_and_developer_pages_are_not():

@@ -191,11 +191,9 @@ def test_clients_are_pointed_at_the_relay():
     assert result.warnings == inject_sidecar(pod, SETTINGS, "another").warnings == []
 
 
-def test_clients_receive_the_namespace_of_the_pod():
+def test_the_namespace_annotation_changes_none_of_the_variables_of_the_application():
     pod, _ = admit("spring,dubbo", {"rollbook.io/namespace": "shop"})
-    found = variables(pod)
-    assert found[f"{DISCOVERY}_NAMESPACE"] == found[f"{CONFIG}_NAMESPACE"] == "shop"
-    assert found["DUBBO_REGISTRY_ADDRESS"] == f"nacos://{LOCAL}?namespace=shop"
+    assert variables(pod) == variables(admit("spring,dubbo")[0])
 
 
 def test_other_clients_get_only_the_relay():
@@ -216,7 +214,7 @@ def test_other_clients_get_only_the_relay():
         (
             "spring",
             {"spring.cloud.nacos.config.server-addr": "old:8848"},
-            [f"{DISCOVERY}_SERVERADDR", f"{DISCOVERY}_NAMESPACE"],
+            [f"{DISCOVERY}_SERVERADDR"],
         ),
     ],
 )
@@ -233,7 +231,6 @@ def test_container_keeps_its_own_namespace():
     assert nacos_variables(pod) == own | {
         "SPRING_CLOUD_NACOS_SERVERADDR": LOCAL,
         f"{DISCOVERY}_SERVERADDR": LOCAL,
-        f"{CONFIG}_NAMESPACE": "shop",
     }
     assert result.warnings == []
 

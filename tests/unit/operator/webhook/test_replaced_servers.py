@@ -19,12 +19,13 @@ IN_SHOP = ["nacos", "nacos.shop", "nacos.shop.svc", "nacos.shop.svc.cluster.loca
 DISCOVERY = "SPRING_CLOUD_NACOS_DISCOVERY"
 
 
-def review(pod, servers):
+def review(pod, servers, **changes):
     """Review a pod in the Kubernetes namespace `shop`, whose Rollbook namespace is also `shop`."""
     settings = dataclasses.replace(
         SETTINGS,
         replaced_servers=parse_servers(servers.split(), "--flag"),
         namespace_rules=NamespaceRules.parse_rules(["*=./*"], "--flag"),
+        **changes,
     )
     return record_notes(pod, inject_sidecar(pod, settings, "secret", "shop"))
 
@@ -92,20 +93,36 @@ def test_an_invalid_address_names_the_flag_and_the_accepted_form(text):
 
 
 @pytest.mark.parametrize("servers", ["", "10.0.0.1:30000", "rollbook.rollbook", "localhost"])
-def test_without_a_name_to_alias_the_clients_receive_the_namespace_of_the_pod(servers):
+def test_a_server_without_a_name_to_alias_is_only_watched(servers):
     pod = admit(servers)
     assert (aliases(pod), warnings(pod)) == ({}, [])
-    assert variables(pod)[f"{DISCOVERY}_NAMESPACE"] == "shop"
     assert env_of(pod).get("ROLLBOOK_WATCHED_SERVERS", "").startswith(servers)
 
 
-def test_with_aliases_every_client_keeps_its_namespace_unless_the_pod_chooses_one():
+def test_redirection_changes_none_of_the_variables_of_the_application():
     pod = admit("nacos.infra nacos.infra.svc:30848")
     assert aliases(pod) == {"127.0.0.1": IN_INFRA}
     assert env_of(pod)["ROLLBOOK_ALIASED_PORTS"] == "30848"
-    assert [name for name in variables(pod) if "NAMESPACE" in name or "DUBBO" in name] == []
-    chosen = variables(admit("nacos.infra", annotations={"rollbook.io/namespace": "dev"}))
-    assert (chosen[f"{DISCOVERY}_NAMESPACE"], chosen["DUBBO_REGISTRY_ADDRESS"][-4:]) == ("dev", "=dev")
+    assert variables(pod) == variables(admit(""))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "keeps_addresses", "is_replaced"),
+    [
+        ([], False, True),
+        ([], True, False),
+        (["--dubbo.registry.address=nacos://nacos:8848?namespace=dev"], False, False),
+    ],
+    ids=["hidden", "hidden and kept", "visible"],
+)
+def test_the_address_of_dubbo_is_replaced_only_if_it_is_hidden(arguments, keeps_addresses, is_replaced):
+    pod = make_unscheduled_pod(
+        make_pod,
+        annotations={"rollbook.io/nacos-client": "dubbo"},
+        spec__containers=[{"name": "app", "args": arguments}],
+    )
+    pod = apply(pod, review(pod, "nacos", keeps_dubbo_addresses=keeps_addresses).patch)
+    assert ("DUBBO_REGISTRY_ADDRESS" in variables(pod), warnings(pod)) == (is_replaced, [])
 
 
 def test_a_pod_without_the_annotation_gets_no_aliases():
@@ -189,17 +206,17 @@ OWN_ADDRESSES = [
 
 
 @pytest.mark.parametrize("app", OWN_ADDRESSES)
-def test_a_client_that_has_not_moved_keeps_its_namespace_and_is_reported(app):
+def test_a_client_that_has_not_moved_keeps_its_address_and_is_reported(app):
     pod = admit("", app=app)
-    assert {f"{DISCOVERY}_NAMESPACE", "SPRING_CLOUD_NACOS_SERVERADDR"}.isdisjoint(variables(pod))
+    assert {f"{DISCOVERY}_SERVERADDR", "SPRING_CLOUD_NACOS_SERVERADDR"}.isdisjoint(variables(pod))
     (warning,) = warnings(pod)
     assert "replacedNacosServers" in warning
 
 
 @pytest.mark.parametrize("app", OWN_ADDRESSES)
 def test_a_client_whose_own_address_is_aliased_has_moved(app):
-    pod = admit("nacos", app=app, annotations={"rollbook.io/namespace": "dev"})
-    assert (variables(pod)[f"{DISCOVERY}_NAMESPACE"], warnings(pod)) == ("dev", [])
+    pod = admit("nacos", app=app)
+    assert (variables(pod)["SPRING_CLOUD_NACOS_SERVERADDR"], warnings(pod)) == ("127.0.0.1:8848", [])
 
 
 def test_an_aliased_name_with_a_port_that_is_not_listed_is_reported():

@@ -68,7 +68,7 @@ def test_all_addresses_of_the_pod_are_drained_but_persistent_instances_are_not(s
     state.apply_records(PersistentInstanceChange(a_ref(83), PersistentInstance(entry=an_entry(83))))
     report_from_sidecar(state, "draining")
     assert {i.port for i in state.shown().values() if i.healthy} == {82, 83}
-    relayed = RelayedPods(state.catalog.groups.nacos_pods, lambda: 0.0, recorded_since=0.0)
+    relayed = RelayedPods(state.catalog.groups.nacos_pods, None, lambda: 0.0, recorded_since=0.0)
     (problem,) = find_client_problems(state.catalog, (), relayed).foreign_addresses
     assert (problem.pod, problem.instance, problem.persistent) == ("shop/old", a_ref(83), True)
 
