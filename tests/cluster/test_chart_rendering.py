@@ -1334,6 +1334,13 @@ def test_the_notes_mention_no_password_without_logins(notes, option):
     assert "get secret" not in notes(f"--set={option}")
 
 
+def test_the_webhook_and_the_registry_receive_the_aliases(objects):
+    rendered = objects({"nacosNamespaceAliases": ["prod/dev=prod", "*/*=."]})
+    for name in ("Deployment/rollbook-webhook", "StatefulSet/rollbook-registry"):
+        arguments = rendered[name]["spec"]["template"]["spec"]["containers"][0]["args"]
+        assert "--nacos-namespace-aliases=prod/dev=prod,*/*=." in arguments
+
+
 def test_the_webhook_receives_the_replaced_servers(objects):
     servers = ["nacos.infra:8848", "nacos://a:8848,b", "[fd00::1]:8848"]
     webhook = objects({"replacedNacosServers": servers})["Deployment/rollbook-webhook"]

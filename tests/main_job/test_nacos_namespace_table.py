@@ -159,7 +159,10 @@ class Environments:
         return self.find_service(service), found, read
 
 
-@pytest.mark.parametrize("rules", RULES)
+@pytest.mark.parametrize(
+    "rules",
+    [pytest.param(each, marks=() if each.startswith("shop") else pytest.mark.thorough) for each in RULES],
+)
 async def test_an_application_lands_in_the_chosen_namespace_and_nowhere_else(launcher, tmp_path, rules):
     default, permitted = RULES[rules]
     async with contextlib.AsyncExitStack() as stack:

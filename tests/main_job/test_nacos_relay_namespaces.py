@@ -213,7 +213,8 @@ async def test_a_lookup_in_another_namespace_needs_a_rule_or_a_role_for_services
     await grant(grants=[{"access": "read", "namespace": "bank"}])
     assert (await read_config(client, "bank"), await look_up()) == ("from: bank", {403})
     await grant(service_grants=[{"access": "read", "namespace": "bank"}])
-    assert await look_up() == {200}
+    # The list of targets for Prometheus is unavailable until the initial sync ends.
+    assert await look_up() - {503} == {200}
 
 
 @pytest.mark.parametrize("denied", ["lookup", "registration", "configuration"])
@@ -264,7 +265,7 @@ async def test_describe_doctor_and_the_console_show_what_each_workload_asked_for
         options = (
             "--at",
             scene.registry.url,
-            "--ca",
+            "--registry-ca",
             scene.authority.pem,
             "--token-file",
             tmp_path / "admin",
@@ -291,7 +292,10 @@ async def test_describe_doctor_and_the_console_show_what_each_workload_asked_for
     for output in await asyncio.gather(run_cli("describe", "orders", "-n", "shop"), run_cli("doctor")):
         for name, namespace, reason in expected:
             assert f"shop/deployment/orders asked for {name} and got {namespace}, because {reason}" in output
-    _, page, _ = await scene.registry.request("GET", "/console/namespaces", token=scene.operator_token)
+    headers = {"Authorization": f"Bearer {scene.operator_token}"}
+    url = f"{scene.registry.url}/console/namespaces"
+    async with scene.launcher.http.get(url, headers=headers, ssl=scene.registry.tls) as response:
+        page = await response.text()
     text = " ".join(html.unescape(re.sub("<[^>]*>", " ", page)).split())
     for name, namespace, reason in expected:
         assert f"shop/deployment/orders {name} {namespace} {reason[0].upper()}{reason[1:]}" in text

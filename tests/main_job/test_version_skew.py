@@ -287,8 +287,8 @@ from rollbook_operator.webhook.settings import WebhookSettings
 
 for flags, pod in json.load(sys.stdin):
     flags = {name: tuple(value) if isinstance(value, list) else value for name, value in flags.items()}
-    settings = WebhookSettings(sidecar_image="sidecar", **flags).create_sidecar_settings()
-    print(json.dumps(inject_sidecar(pod, settings, "secret", "shop").patch))
+    settings = WebhookSettings(sidecar_image="sidecar", sidecar_registry="rollbook", **flags)
+    print(json.dumps(inject_sidecar(pod, settings.create_sidecar_settings(), "secret", "shop").patch))
 """
 EARLIER_SETUPS = [
     # For each row of the changelog's table: the names in the jars, the replaced servers, and the annotations.
@@ -338,6 +338,6 @@ def test_the_values_in_the_changelog_keep_each_nacos_application_in_its_namespac
     assert set(earlier) == {"shop", "retail", "test", "dev", "public"}
     for case, expected, (name, sidecar) in zip(after, earlier, admit(WEBHOOK_PROGRAM, after), strict=True):
         aliases = parse_aliases(filter(None, sidecar.get("ROLLBOOK_NACOS_ALIASES", "").split(",")), "aliases")
-        assert resolve_nacos_namespace(name, sidecar["ROLLBOOK_NAMESPACE"], aliases).namespace == expected, (
-            case
-        )
+        assert (
+            resolve_nacos_namespace(name, sidecar["ROLLBOOK_HOME_NAMESPACE"], aliases).namespace == expected
+        ), case

@@ -8,7 +8,6 @@ from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of
 
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.kubernetes.pod_namespace import STARTED_IN, choose_pod_namespace
-from rollbook_common.net.nacos_servers import parse_servers
 from rollbook_operator.webhook.core.injection import inject_sidecar
 
 NAMESPACE = "rollbook.io/namespace"
@@ -85,13 +84,11 @@ def test_the_annotation_applies_to_everything_that_the_pod_does():
     everything = REGISTERED | KINDS["xds"] | KINDS["files"] | {"nacos-client": "spring,dubbo"}
     pod = create(everything | {"namespace": "staging"})
     sidecar, application = env_of(pod), read_application_variables(pod)
-    for name in ("NAMESPACE", "HOME_NAMESPACE", "NACOS_NAMESPACE"):
+    for name in ("NAMESPACE", "HOME_NAMESPACE"):
         assert sidecar[f"ROLLBOOK_{name}"] == "staging"
     # The sidecar looks for the files in its own namespace.
     assert sidecar["ROLLBOOK_CONFIGS"] == "app.yaml"
-    for client in ("DISCOVERY", "CONFIG"):
-        assert application[f"SPRING_CLOUD_NACOS_{client}_NAMESPACE"] == "staging"
-    assert application["DUBBO_REGISTRY_ADDRESS"].endswith("?namespace=staging")
+    assert "staging" not in str(application), "the registry decides what the application's namespace means"
 
 
 def test_a_subscription_can_name_another_namespace():
@@ -126,15 +123,9 @@ def test_a_copy_does_not_inherit_the_namespace_of_the_original(inject):
     assert admit(copy) == copy
 
 
-@pytest.mark.parametrize(("chosen", "expected"), [({}, None), ({"namespace": "staging"}, "staging")])
-def test_the_relay_moves_a_redirected_application_only_if_it_is_annotated(chosen, expected):
-    pod = create(KINDS["relay"] | chosen, replaced_servers=parse_servers(["nacos.infra"], "--flag"))
-    assert env_of(pod).get("ROLLBOOK_NACOS_NAMESPACE") == expected
-
-
 def test_dubbo_keeps_the_group_of_an_address_in_the_environment_of_the_pod():
     own = {"DUBBO_REGISTRY_ADDRESS": "nacos://127.0.0.1:8848?group=blue"}
     pod = create({"nacos-client": "dubbo"}, env=own.items())
     assert read_application_variables(pod).items() >= own.items()
     # The address names no namespace, so the relay supplies it.
-    assert env_of(pod)["ROLLBOOK_NACOS_NAMESPACE"] == "shop"
+    assert env_of(pod)["ROLLBOOK_NAMESPACE"] == "shop"
