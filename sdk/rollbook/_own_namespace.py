@@ -19,8 +19,8 @@ type Namespaced = Entry | EntryRef | ServiceKey | Pattern
 class OwnNamespace:
     """A client's namespace, which never changes once it is known.
 
-    The webhook tells each pod that it sees, but an application that uses the SDK needs no annotation. Such a
-    pod learns its namespace from the registry, which has the namespace rules, when it first connects. Until
+    The webhook passes on a pod's ``rollbook.io/namespace`` annotation. Without that annotation, the namespace
+    depends on the namespace rules, so the client learns it from the registry when it first connects. Until
     then, `name` is empty and changes to entries are held back.
     """
 
