@@ -12,7 +12,6 @@ under its old ID. An administrator can also set the annotation to move the regis
 
 import asyncio
 import contextlib
-import shlex
 import time
 from collections.abc import Callable
 from http import HTTPStatus
@@ -26,6 +25,7 @@ from rollbook.backoff import compute_backoff
 from rollbook.errors import Problem
 from rollbook.net.registry_address import parse_session_url
 from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
+from rollbook_common.program.shell_commands import format_command
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.configs.core.config_map_parser import PUBLISH_LABEL
@@ -239,12 +239,15 @@ class ClusterClaim:
 
     def _make_refusal(self, holder: str, evidence: str = "") -> OtherClusterError:
         lease = self._elector.reference
+        claim = f"{CLAIM_ANNOTATION}={holder or NO_CLAIM}"
+        command = format_command(
+            t"kubectl -n {lease.namespace} annotate lease {lease.name} --overwrite {claim}"
+        )
         return OtherClusterError(
             f"the registry serves another Kubernetes cluster ({evidence or holder or 'ID unknown'}), so this "
             "operator leaves it unchanged; give this cluster its own registry, or, if it replaces the other "
-            f"cluster, stop that cluster's operator and run `kubectl -n {lease.namespace} annotate lease "
-            f"{lease.name} --overwrite {CLAIM_ANNOTATION}={shlex.quote(holder or NO_CLAIM)}`, which deletes "
-            "the records of all resources that do not exist here"
+            f"cluster, stop that cluster's operator and run `{command}`, which deletes the records of all "
+            "resources that do not exist here"
         )
 
     def _report(self, problem: Problem) -> None:

@@ -41,6 +41,7 @@ from rollbook_cli.subcommand_base import (
 )
 from rollbook_common.api.rejections import PROBE_HEADER
 from rollbook_common.files.text_encoding import decode_text
+from rollbook_common.program.shell_commands import format_command
 from rollbook_common.program.tables import format_table, make_visible
 
 
@@ -179,9 +180,10 @@ def log_out(context: click.Context, name: str | None) -> None:
         if saved.token:
             asyncio.run(_revoke_token(saved))
     except click.ClickException as error:
+        command = format_command(t"rollbook context delete {name}")
         raise click.ClickException(
             f"you are still logged in, because the token was not revoked: {error.message}\n"
-            f"To discard the token without revoking it, run `rollbook context delete {name}`."
+            f"To discard the token without revoking it, run `{command}`."
         ) from None
     with edit_contexts() as contexts:
         saved = contexts.find(name)

@@ -19,6 +19,7 @@ from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.conditional_writes import require_unchanged, retry_if_changed
 from rollbook_cli.connection.namespace_titles import reject_titles
 from rollbook_cli.output import exit_codes
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
 from rollbook_common.program.tables import format_table
@@ -355,8 +356,9 @@ async def _change_entries(api: ApiClient, name: str, named: Role, *, is_addition
         present = role.list_entries()
         missing = [entry for entry in entries if entry not in present]
         if missing and not is_addition:
+            command = format_follow_up(t"rollbook roles get {name}")
             raise click.ClickException(
-                f"role {name} does not have {missing[0]}. To see what it has, run `rollbook roles get {name}`"
+                f"role {name} does not have {missing[0]}. To see what it has, run `{command}`"
             )
         changed = missing if is_addition else list(entries)
         for field, value in map(entries.__getitem__, changed):

@@ -31,6 +31,7 @@ from rollbook_cli.configs.content import (
 from rollbook_cli.configs.diff import format_text_diff, print_diff
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.subcommand_base import api_command, handle_interrupts
 from rollbook_common.configs.formats import select_format
 
@@ -120,9 +121,10 @@ async def edit_config(api: ApiClient, data_id: str, *, yes: bool, note: str | No
         except RefusedError as error:
             if error.code != "precondition_failed":
                 raise
+            command = format_follow_up(t"rollbook config diff {data_id} {file.path}", **api.scope)
             raise click.ClickException(
                 f"{data_id} was changed by someone else while you were editing it, so your edits were not "
-                f"published. To compare the two versions, run `rollbook config diff {data_id} {file.path}`"
+                f"published. To compare the two versions, run `{command}`"
             ) from None
     if yes:
         warn_of_syntax_error(data_id, text, published.type)

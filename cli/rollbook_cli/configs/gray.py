@@ -32,6 +32,7 @@ from rollbook_cli.configs.content import (
 )
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.program.tables import format_table
@@ -82,9 +83,10 @@ async def _warn_of_unused_addresses(api: ApiClient, data_id: str, ips: list[str]
         found = await api.fetch_json(path, ConfigClients, query={"size": str(MAX_GRAY_IPS)})
         unused = sorted(set(ips) - {client.ip for client in found.clients})
         if unused and found.total <= len(found.clients) and not found.silent_replicas:
+            command = format_follow_up(t"rollbook config clients {data_id}", **api.scope)
             click.echo(
                 f"Warning: no client is watching {data_id} from {', '.join(unused)}; "
-                "`rollbook config clients` shows the addresses that clients connect from",
+                f"`{command}` shows the addresses that clients connect from",
                 err=True,
             )
 

@@ -1,7 +1,6 @@
 """Warns that a gray release keeps some clients from a regular version that was just published."""
 
 import contextlib
-import shlex
 from collections.abc import Collection
 
 import click
@@ -10,6 +9,7 @@ from rollbook.model.config_responses import ConfigClients
 from rollbook.model.configs import FORMAL, ConfigKey
 from rollbook.net.http_client import config_url_path, make_scope_query
 from rollbook_cli.connection.api_client import ApiClient
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_common.program.wording import format_count
 
 
@@ -18,9 +18,7 @@ def make_key(api: ApiClient, data_id: str) -> ConfigKey:
 
 
 def format_stop_command(key: ConfigKey, gray: str) -> str:
-    """Return a command that stops a gray release, whichever defaults the user's context has."""
-    scope = ["--namespace", key.namespace, "--group", key.group]
-    return shlex.join(["rollbook", "config", "gray", "stop", key.data_id, gray, *scope])
+    return format_follow_up(t"rollbook config gray stop {key.data_id} {gray}", **make_scope_query(key))
 
 
 def describe_kept_clients(found: ConfigClients, key: ConfigKey) -> list[str]:

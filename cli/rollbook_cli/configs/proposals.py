@@ -23,6 +23,7 @@ from rollbook_cli.configs.diff import format_diff, make_reveal_query
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.configs.key_commands import warn_of_edit
 from rollbook_cli.connection.api_client import ApiClient
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.output.formats import format_time, output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
 from rollbook_common.configs.formats import select_format
@@ -82,9 +83,10 @@ async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: 
     if etag is not None:
         return etag
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
+        command = format_follow_up(t"rollbook config proposal show {data_id}", **api.scope)
         raise click.UsageError(
             "--etag is required without a terminal, so that only what you reviewed is published; "
-            f"`rollbook config proposal show {data_id}` prints it"
+            f"`{command}` prints it"
         )
     proposal = await api.fetch_json(proposal_url_path(data_id), Proposal, query=make_reveal_query())
     click.echo(_format_proposal(proposal))

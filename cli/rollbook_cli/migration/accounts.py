@@ -6,7 +6,6 @@ Effective permissions are compared, so Rollbook's roles can have other names and
 import functools
 import itertools
 import re
-import shlex
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, Literal, cast
 
@@ -18,6 +17,7 @@ from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import GrantSpec, Role, ServiceGrantSpec, record_id
 from rollbook_cli.migration.report import Report
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_common.api.responses import UserList
 from rollbook_common.nacos.permission_resources import (
     ADMINISTRATOR_ROLE,
@@ -54,8 +54,8 @@ class AccountComparison:
         restricted = []
         for name in names:
             is_administrator = ADMINISTRATOR_ROLE in users[name]
-            create = shlex.join(["rollbook", "user", "set", name])
-            promote = f"{create} --administrator"
+            create = format_follow_up(t"rollbook user set {name}")
+            promote = format_follow_up(t"rollbook user set {name}", administrator=True)
             if name == login and name not in (present or ()):
                 report.note(
                     "", "user", name, "it does not exist in Rollbook; create it if applications use it"

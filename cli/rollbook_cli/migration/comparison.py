@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import functools
-import shlex
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -40,6 +39,7 @@ from rollbook_cli.migration.accounts import AccountComparison
 from rollbook_cli.migration.clients import NacosClients
 from rollbook_cli.migration.configs import ConfigComparison, name_of
 from rollbook_cli.migration.report import UNCHECKED, Report
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.output.formats import select_fields
 from rollbook_common.nacos_client.accounts import read_accounts
 from rollbook_common.nacos_client.copy_marks import MARK_KEYS, find_bridge_origin, is_native
@@ -223,7 +223,7 @@ class _Comparison:
         except ValueError:
             return  # Rollbook would reject the registration too
         address = _format_address(instance.ip, instance.port)
-        command = _format_command(place, record.instance, "--disabled", "--absent")
+        command = _format_command(place, record.instance, disabled=True, absent=True)
         advice = f"to keep it offline, apply --manifests or run {command}; {_REPEAT_AFTER_MOVE}"
         self._compare_record(record, key.namespace, "offline-instance", _name(key), address, advice=advice)
 
@@ -241,7 +241,7 @@ class _Comparison:
                 by_weight.setdefault(instance.weight, []).append(_format_key(instance))
         add = functools.partial(self._report.add, key.namespace, "instance-weight", _name(key))
         for weight, keys in by_weight.items():
-            command = _format_command(place, "INSTANCE", f"--weight={weight}", "--absent")
+            command = _format_command(place, "INSTANCE", weight=weight, absent=True)
             detail = f"unless the application sets this weight itself, run {command}; {_REPEAT_AFTER_MOVE}"
             add("missing", addresses=keys, detail=detail)
 
@@ -270,7 +270,7 @@ class _Comparison:
             elif copy.enabled and not local_weights:
                 detail = "it is offline in Rollbook, but Nacos still lists its copy; check the bridge"
             elif copy.enabled and copy.weight not in local_weights:
-                command = _format_command(place, instance_key, f"--weight={copy.weight}")
+                command = _format_command(place, instance_key, weight=copy.weight)
                 detail = (
                     f"its weight is {max(local_weights)} in Rollbook and {copy.weight} in Nacos; to keep the "
                     f"Rollbook weight, set it in Nacos too; to keep the Nacos weight, run {command}"
@@ -355,13 +355,13 @@ def _format_key(instance: NacosInstance) -> InstanceKey:
     return format_instance_key(ip=instance.ip, port=instance.port, cluster=instance.cluster_name)
 
 
-def _format_command(place: dict[str, Any], instance: str, *flags: str) -> str:
-    words = place["service"], instance, *flags, "-n", place["namespace"], "--group", place["group"]
-    return f"`rollbook override set {shlex.join(words)}`"
+def _format_command(place: dict[str, Any], instance: str, **options: object) -> str:
+    command = t"rollbook override set {place['service']} {instance}"
+    return f"`{format_follow_up(command, **options, namespace=place['namespace'], group=place['group'])}`"
 
 
 def _explain_offline(place: dict[str, Any], instance_key: str) -> str:
-    command = _format_command(place, instance_key, "--disabled")
+    command = _format_command(place, instance_key, disabled=True)
     return (
         f"it is offline only in Nacos, so Rollbook still sends it traffic; enable it in Nacos, or "
         f"run {command}"

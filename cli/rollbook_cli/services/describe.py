@@ -1,7 +1,6 @@
 """Implements ``rollbook describe``, which summarizes a service, and ``rollbook dismiss``."""
 
 import contextlib
-import shlex
 import textwrap
 from collections import Counter
 from typing import Any, Final
@@ -14,12 +13,13 @@ from rollbook.balance import eligible
 from rollbook.model import ServiceCount, ServiceList
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import ServiceSettings
-from rollbook.net.http_client import instance_url_path, service_url_path
+from rollbook.net.http_client import instance_url_path, make_scope_query, service_url_path
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.configs.changed_lines import reveal_option
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import describe_namespace
 from rollbook_cli.output import exit_codes
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.output.formats import WIDE, format_time, output_option, print_result
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.services import resource_type_argument
@@ -204,8 +204,10 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
         for key, each in found["overrides"].items()
     ]
     settings = {k: v for k, v in msgspec.to_builtins(found["settings"] or {}).items() if v not in (None, {})}
-    scope = ["--namespace", key.namespace, "--group", key.group]
-    online = [f"rollbook online {shlex.join([key.name, each, *scope])}" for each in leads.offline_instances]
+    online = [
+        format_follow_up(t"rollbook online {key.name} {each}", **make_scope_query(key))
+        for each in leads.offline_instances
+    ]
     sections = {
         "All instances that could receive traffic are offline. To bring them back": "\n".join(
             map(make_visible, online)

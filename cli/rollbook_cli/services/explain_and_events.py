@@ -16,6 +16,7 @@ from rollbook_cli.connection.namespace_titles import (
     format_namespace,
     warn_of_unknown_namespace,
 )
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.output.formats import TABLE, WIDE, output_option, print_result, select_fields
 from rollbook_cli.services.fetching import fetch_private_instances
 from rollbook_cli.services.instance_selection import find_pod_keys, is_named_instance
@@ -47,12 +48,14 @@ async def explain_instances(api: ApiClient, service: str, which: str, output: st
         await print_hints(api, service)
     of_pod = await find_pod_keys(api, service, which)
     keys = [str(each.key) for each in instances if is_named_instance(which, each) or each.key in of_pod]
+    events = format_follow_up(t"rollbook events {service}", **api.scope)
     if which and not keys:
         # The registry can still explain a removed instance, but only by its key, which contains a colon.
         if ":" not in which:
+            diff = format_follow_up(t"rollbook diff")
             raise click.ClickException(
-                f"instance {which} not found in service {service}. Run `rollbook diff` to find pods that are "
-                f"not registered, or `rollbook events {service}` to see recent changes."
+                f"instance {which} not found in service {service}. Run `{diff}` to find pods that are "
+                f"not registered, or `{events}` to see recent changes."
             )
         keys = [which]
     paths = [f"{instance_url_path(service, key)}/explain" for key in keys]
@@ -62,7 +65,7 @@ async def explain_instances(api: ApiClient, service: str, which: str, output: st
         texts = [_format_explanation(await api.fetch_json(path, ExplainedInstance)) for path in paths]
         click.echo(
             "\n\n\n".join(texts)
-            or f"Service {service} has no instances. Run `rollbook events {service}` to see recent changes."
+            or f"Service {service} has no instances. Run `{events}` to see recent changes."
         )
 
 
@@ -129,9 +132,10 @@ async def _list_recent_events(api: ApiClient, limit: int, output: str, *, all_na
     result = [select_fields(event, *fields, *["by"] * bool(event.by)) for event in events]
     print_result(output, result, lambda: format_table(table) if events else f"No recent events found{place}")
     if output in {TABLE, WIDE}:
-        click.echo(
-            "Configuration changes are not listed. To include them, run `rollbook timeline`.", err=True
+        command = format_follow_up(
+            t"rollbook timeline", namespace=api.scope["namespace"], all_namespaces=all_namespaces
         )
+        click.echo(f"Configuration changes are not listed. To include them, run `{command}`.", err=True)
     if not events and not all_namespaces:
         await warn_of_unknown_namespace(api)
 

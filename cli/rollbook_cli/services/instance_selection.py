@@ -15,6 +15,7 @@ from rollbook.model.identifiers import InstanceKey, format_instance_key, parse_i
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import INSTANCE_NAME
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.services.fetching import fetch_private_instances
 from rollbook_cli.services.missing_service_hints import add_hints
 from rollbook_common.api.nacos_clients import InstancePods
@@ -97,9 +98,6 @@ async def describe_missing_instance(api: ApiClient, service: str, which: str) ->
         return await add_hints(api, service, f"service {service} has no instances.")
     keys = {str(name): str(i.key) for i in found for name in (i.key, i.url_host, i.instance_id)}
     similar = list(dict.fromkeys(keys[name] for name in difflib.get_close_matches(which, keys)))
-    hint = (
-        f"Did you mean {' or '.join(similar)}?"
-        if similar
-        else f"Run `rollbook get {service}` to list its instances."
-    )
+    command = format_follow_up(t"rollbook get {service}", **api.scope)
+    hint = f"Did you mean {' or '.join(similar)}?" if similar else f"Run `{command}` to list its instances."
     return f"instance {which} not found in service {service}. {hint}"

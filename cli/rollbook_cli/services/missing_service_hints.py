@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import difflib
-import shlex
 from typing import Final
 
 import click
@@ -20,6 +19,7 @@ from rollbook_cli.services.fetching import (
 )
 from rollbook_cli.services.tables_and_states import describe_outage
 from rollbook_common.api.private_instances import PRIVATE_INSTANCES_NOTE
+from rollbook_common.program.shell_commands import format_command
 
 TIMEOUT: Final = 5.0
 """Seconds to spend on hints, which must not hold up the command's result."""
@@ -87,7 +87,7 @@ def _suggest(
         other = [
             (k, v) for k, v, own in (("namespace", key[0], namespace), ("group", key[1], group)) if v != own
         ]
-        flags = " ".join(f"--{kind} {shlex.quote(value)}" for kind, value in other)
+        flags = format_command(t"", **dict(other))
         if key[2] == name:
             place = ", ".join(
                 f"{k} {format_namespace(v, titles) if k == 'namespace' else v}" for k, v in other

@@ -18,6 +18,7 @@ from rollbook_cli.completion import INSTANCE_NAME, SERVICE_NAME
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_if_changed
 from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.output.formats import output_option, print_result, select_fields
 from rollbook_cli.services.all_services import change_all_services
 from rollbook_cli.services.explain_and_events import format_override
@@ -242,9 +243,10 @@ async def set_override(
     for key in keys:
         answer = await retry_if_changed(f"the override of instance {key}", partial(read_and_write, key))
         if enabled and answer.override.enabled is False:
+            command = format_follow_up(t"rollbook online {service} {key}", **api.scope)
             raise click.ClickException(
                 f"the override was saved, but another override keeps instance {key} offline. To bring the "
-                "instance back, run `rollbook online`."
+                f"instance back, run `{command}`."
             )
         note = await _describe_effect(api, service, answer.key) if absent else ""
         values = format_override(answer.override) + note
@@ -300,8 +302,9 @@ async def delete_override(api: ApiClient, service: str, which: str, *, exact: bo
             deleted.append(key)
     if not deleted:
         await print_hints(api, service)
+        command = format_follow_up(t"rollbook override get {service}", **api.scope)
         raise click.ClickException(
-            f"no override found for instance {which} of service {service}. Run `rollbook override get` to "
+            f"no override found for instance {which} of service {service}. Run `{command}` to "
             "check whether it has been moved to another key or deleted."
             + (" With --exact, INSTANCE must be a full instance key." if exact else "")
         )

@@ -1,7 +1,6 @@
 """Implements ``rollbook timeline``, and formats suspects and latest changes for ``rollbook describe``."""
 
 import contextlib
-import shlex
 from typing import Final
 
 import click
@@ -11,8 +10,10 @@ from rollbook.model.configs import FORMAL
 from rollbook.net.http_client import config_url_path, make_scope_query
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.configs.changed_lines import format_changed_lines
+from rollbook_cli.configs.kept_clients import format_stop_command
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles, warn_of_unknown_namespace
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.output.formats import WIDE, format_time, output_option, print_result
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.event_wording import get_event_text
@@ -75,7 +76,7 @@ async def show_timeline(
     except RefusedError as error:
         if error.code != "not_found":
             raise
-        raise click.ClickException(f"{api.url} is a sidecar; try `rollbook events`") from None
+        raise click.ClickException(f"{api.url} is a sidecar; point --at to a registry") from None
     rows = [("NAMESPACE", "TIME (UTC)", "KIND", "NAME", "CHANGE", "BY", "NOTE")]
     for row in timeline.rows:
         if output == WIDE or len(row.entries) == 1:
@@ -238,20 +239,19 @@ def _format_span(seconds: float) -> str:
 
 def _describe_remedy(suspect: Suspect) -> str:
     entry = suspect.change
-    scope = ["--namespace", entry.namespace, "--group", entry.group]
     label = "If you suspect it anyway" if suspect.is_cleared else "To roll back"
     if suspect.command:
         return f"{label}: {suspect.command}"
     if entry.gray != FORMAL:
-        return f"To stop it: rollbook config gray stop {shlex.join([entry.name, entry.gray, *scope])}"
+        return f"To stop it: {format_stop_command(entry.config, entry.gray)}"
     if suspect.working_revision:
         tool = f"{suspect.managed_by}, which has deployed it" if suspect.managed_by else "your own tools"
         return f"Restore the earlier images and settings of this workload with {tool}."
     if suspect.managed_by and entry.kind == CONFIG:
         return f"Restore the content in {suspect.managed_by}, which manages it."
     if suspect.previous_version:
-        arguments = shlex.join([entry.name, str(suspect.previous_version), *scope])
-        return f"{label}: rollbook config rollback {arguments}"
+        command = t"rollbook config rollback {entry.name} {suspect.previous_version}"
+        return f"{label}: {format_follow_up(command, **make_scope_query(entry.config))}"
     return "No earlier version is left to try."
 
 

@@ -7,7 +7,6 @@ suggest that the check has passed.
 import asyncio
 import contextlib
 import math
-import shlex
 from collections.abc import AsyncIterator, Collection, Sequence
 from typing import Final
 
@@ -17,10 +16,11 @@ import msgspec
 from rollbook.balance import eligible
 from rollbook.model import ServiceList
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
-from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, parse_instance_key
+from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.traffic_split import REMAINDER, Subset, SubsetShare, divide_traffic
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.connection.api_client import ApiClient
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.fetching import (
     fetch_memberships,
@@ -64,7 +64,7 @@ async def warn_of_split_callers(
     async with _optional_check("which callers follow the split"):
         found = await api.fetch_json(f"{service_url_path(service)}/split-callers", SplitCallers)
         if found.dubbo is not None:
-            _warn_of_dubbo(api, split, found.dubbo, edit=is_change)
+            _warn_of_dubbo(split, found.dubbo, edit=is_change)
         if not split:
             return
         if found.total:
@@ -85,7 +85,7 @@ async def warn_of_split_callers(
             _warn("the registry has just started, so callers that have not reconnected were not checked.")
 
 
-def _warn_of_dubbo(api: ApiClient, split: Sequence[Subset], report: DubboSplitReport, *, edit: bool) -> None:
+def _warn_of_dubbo(split: Sequence[Subset], report: DubboSplitReport, *, edit: bool) -> None:
     if report.other_services:
         _warn(
             "these providers are also registered in "
@@ -93,11 +93,13 @@ def _warn_of_dubbo(api: ApiClient, split: Sequence[Subset], report: DubboSplitRe
             "different or missing. Each consumer follows the split of the service that it subscribes to. To "
             f"{'cover all calls, also' if edit else 'compare the splits,'} run:"
         )
-    words = [word for subset in split for word in (subset.selector, f"{subset.percent:g}%")] or ["--clear"]
+    words = [word for subset in split for word in (subset.selector, f"{subset.percent:g}%")]
     if not edit:
         words = []  # either split could be the intended one, so do not suggest overwriting the other
     for namespace, group, service in (other.key for other in report.other_services):
-        command = shlex.join(["rollbook", "split", service, *words, *_format_scope(api, namespace, group)])
+        command = format_follow_up(
+            t"rollbook split {service} {words}", clear=edit and not split, namespace=namespace, group=group
+        )
         click.echo(make_visible(f"  {command}"), err=True)
     if report.incomplete:
         _warn(
@@ -111,20 +113,6 @@ def _warn_of_dubbo(api: ApiClient, split: Sequence[Subset], report: DubboSplitRe
             f"can differ widely from the expected shares for up to {minutes}. A subset with newer providers "
             "receives less than its percentage. To avoid this, set dubbo.provider.warmup=0."
         )
-
-
-def _format_scope(api: ApiClient, namespace: str, group: str = "") -> list[str]:
-    """Return the ``--namespace`` and ``--group`` options for a suggested command.
-
-    The user may run the suggestion with the current scope or with the default one. An option is therefore
-    omitted only if both the required value and the current value are the default.
-    """
-    words = []
-    if {namespace, api.scope["namespace"]} != {DEFAULT_NAMESPACE}:
-        words += ["--namespace", namespace]
-    if group and {group, api.scope["group"]} != {DEFAULT_GROUP}:
-        words += ["--group", group]
-    return words
 
 
 async def warn_of_other_services(
@@ -145,11 +133,15 @@ async def warn_of_other_services(
             if not others:
                 continue
             names = ", ".join(key.name if key[:2] == scope[:2] else "/".join(key) for key in others)
-            verb, state = ("offline", "still receives traffic") if offline else ("online", "is still offline")
-            command = ["rollbook", verb, "--all-services", found.name, *_format_scope(api, scope[0])]
+            state = "still receives traffic" if offline else "is still offline"
+            change = (
+                t"rollbook offline --all-services {found.name}"
+                if offline
+                else t"rollbook online --all-services {found.name}"
+            )
             _warn(
                 f"{found.name} {state} in {format_count(len(others), 'other service')}: {names}. To include "
-                f"all of its services, run `{shlex.join(command)}`."
+                f"all of its services, run `{format_follow_up(change, namespace=scope[0])}`."
             )
 
 
@@ -162,15 +154,18 @@ async def warn_if_still_without_traffic(api: ApiClient, service: str, keys: Coll
                 enabled.setdefault(each.instance.key, each.instance.enabled)
         for key in keys:
             if key not in enabled:
+                command = format_follow_up(t"rollbook explain {service} {key}", **api.scope)
                 _warn(
-                    f"instance {key} is not in the service's instance list. To find out why, run "
-                    f"`rollbook explain {service} {key}`."
+                    f"instance {key} is not in the service's instance list. To find out why, run `{command}`."
                 )
             elif not enabled[key]:
+                command = format_follow_up(
+                    t"rollbook override set {service} {key}", enabled=True, **api.scope
+                )
                 _warn(
                     f"instance {key} still receives no traffic, because it was registered as "
                     "disabled or its pod is stopping. To enable an instance that was registered as "
-                    "disabled, run `rollbook override set` with --enabled."
+                    f"disabled, run `{command}`."
                 )
 
 
@@ -202,11 +197,8 @@ async def warn_of_remaining_overrides(
 
 
 def format_delete_command(override: OverrideListed) -> str:
-    return f"rollbook override delete --exact {format_override_arguments(override, override.key)}"
-
-
-def format_override_arguments(override: OverrideListed, key: str) -> str:
-    return shlex.join([override.service, key, "--namespace", override.namespace, "--group", override.group])
+    command = t"rollbook override delete --exact {override.service} {override.key}"
+    return format_follow_up(command, namespace=override.namespace, group=override.group)
 
 
 async def warn_of_last_instance(api: ApiClient, service: str, keys: Collection[str]) -> None:

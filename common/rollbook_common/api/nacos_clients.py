@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from rollbook.model import EntryRef
+from rollbook_common.program.shell_commands import format_command
 
 CONNECTION_TIME: Final = 60.0
 """Seconds after a pod's creation within which its application is expected to connect."""
@@ -107,7 +108,8 @@ class InterruptedStart(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def advice(self) -> str:
         namespace, _, name = self.pod.partition("/")
-        return f"Restart the application, for example with: kubectl -n {namespace} delete pod {name}"
+        command = format_command(t"kubectl -n {namespace} delete pod {name}")
+        return f"Restart the application, for example with: {command}"
 
     def describe(self) -> str:
         time = dt.datetime.fromtimestamp(self.started_at, dt.UTC)

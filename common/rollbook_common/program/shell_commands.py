@@ -12,7 +12,7 @@ def format_command(template: Template, /, **options: object) -> str:
 
     Args:
         template: The command and its arguments, such as ``t"rollbook describe {service}"``. A list expands to
-            several arguments. The options of a ``rollbook`` command do not belong in the template.
+            several arguments. In a ``rollbook`` command, only arguments may follow the first value.
         options: The options, with underscores in place of dashes. ``True`` adds a flag, ``False`` and
             ``None`` add nothing, and a list repeats the option.
     """
@@ -27,10 +27,10 @@ def format_command(template: Template, /, **options: object) -> str:
     command, *texts = template.strings
     values = [[str(word) for word in _as_list(value)] for value in template.values]
     arguments = "".join(shlex.join(words) + text for words, text in zip(values, texts, strict=True))
-    # The program would read an argument such as "-old" as an option, unless it comes after "--".
-    if any(word.startswith("-") for words in values for word in words):
-        return f"{command}{shlex.join([*flags, '--'])} {arguments}"
-    return f"{(command + arguments).rstrip()} {shlex.join(flags)}".rstrip()
+    # Click would read an argument such as "-old" as an option, unless it comes after "--".
+    if command.startswith("rollbook") and any(word.startswith("-") for words in values for word in words):
+        return f"{command}{shlex.join([*flags, '--'])} {arguments.rstrip()}"
+    return f"{(command + arguments).rstrip()} {shlex.join(flags)}".strip()
 
 
 def _as_list(value: object) -> list[object]:

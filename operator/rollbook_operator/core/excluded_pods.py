@@ -15,6 +15,7 @@ from rollbook_common.kubernetes.pod_namespace import read_sidecar_environment
 from rollbook_common.kubernetes.pods import (
     NOT_LISTED_KEY,
 )
+from rollbook_common.program.shell_commands import format_command
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.pod_entries import (
     cluster_from_zone,
@@ -94,7 +95,7 @@ def create_exclusion_entries(
         return ()  # no exclusion is needed, because the sidecar's registration is just as invalid
 
 
-def explain_incomplete_exclusion(pod: Mapping[str, Any], entries: Sequence[Entry]) -> str:
+def explain_incomplete_exclusion(pod: Mapping[str, Any], entries: Sequence[Entry], namespace: str) -> str:
     """Return a warning if ``register`` is turned off for a Nacos pod, or an empty string otherwise.
 
     The operator does not exclude the application's other instances, because "false" does not always mean that
@@ -111,8 +112,10 @@ def explain_incomplete_exclusion(pod: Mapping[str, Any], entries: Sequence[Entry
     effect = "does not stop traffic to"
     if excluded:
         effect = f"stops all traffic to {excluded}, but not to other"
+    command = format_command(
+        t"rollbook offline --all-services {pod['metadata']['name']}", namespace=namespace
+    )
     return (
         f"turning off {pod_annotations.REGISTER} {effect} instances that the application registers through "
-        "its Nacos client; to take those instances out of service, run "
-        f"`rollbook offline SERVICE {pod['metadata']['name']}`"
+        f"its Nacos client; to take those instances out of service, run `{command}`"
     )

@@ -437,7 +437,9 @@ class PodController:
         """Warn each time that ``register`` is turned off, because an earlier Event may have expired."""
         if desired.state is not PodState.ACTIVE or known.is_undecided:
             return
-        note = explain_incomplete_exclusion(pod, desired.entries)
+        note = explain_incomplete_exclusion(
+            pod, desired.entries, choose_pod_namespace(pod, self._namespace_rules)
+        )
         if note and note != known.exclusion_warning:
             regarding = ObjectReference("v1", "Pod", known.namespace, known.name, desired.uid)
             self._event_recorder.record_event(regarding, reason="SelfRegistered", note=note, is_warning=True)

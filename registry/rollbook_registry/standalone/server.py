@@ -7,6 +7,7 @@ from typing import Final
 import click
 from aiohttp import web
 
+from rollbook_common.program.shell_commands import format_command
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.declarations.route_types import Route
 from rollbook_registry.api.serving.middleware import ERROR_ENCODERS_KEY, make_problem_response
@@ -63,11 +64,15 @@ class StandaloneServer(RegistryServer):
         if self._password and not await self.logins.users.ensure_development_administrator(
             self._username, self._password
         ):
+            command = format_command(
+                t"rollbook-records reset-password",
+                data_dir=self.settings.data_dir,
+                username=self._username or FIRST_ADMINISTRATOR,
+            )
             click.echo(
                 "Warning: The configured password applies only to the first start with logins, and it does "
                 "not match the administrator's current password. If you have lost that password, run this "
-                "command in the container: rollbook-records reset-password "
-                f"--data-dir {self.settings.data_dir} --username {self._username or FIRST_ADMINISTRATOR}"
+                f"command in the container: {command}"
             )
 
     async def _open_http_port(

@@ -18,6 +18,7 @@ from typing import Final
 
 import structlog
 
+from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.storage.core.encryption import RESERVED_KEYS
 from rollbook_registry.storage.core.interface import RecordStore, StoreOpenError, StoreOutcome, StoreState
 from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
@@ -44,11 +45,12 @@ def check_start_without_etcd(settings: StorageSettings) -> None:
     file = settings.data_dir / RECORDS_FILE
     place = find_other_place(file)
     if place:
+        move_back = format_command(t"rollbook-records move-back {file}")
         raise StoreOpenError(
             StoreOutcome.REFUSED,
             f"the durable records were moved from {file} to {place}, so this registry would start without "
             "them; set --etcd-endpoints again (with Helm, roll back to the last revision that used etcd). To "
-            f"return to SQLite, run `rollbook-records move-back {file}` (with Helm, set "
+            f"return to SQLite, run `{move_back}` (with Helm, set "
             f"store.etcd.moveBack=true), as described in {GUIDE}",
         )
 
@@ -71,11 +73,12 @@ def find_other_place(file: Path) -> str:
         is_elsewhere = not copy.is_unused and copy.modified_at > own.modified_at
         if not is_elsewhere:
             # The file has been written since the move, perhaps by a deliberate import, so it stays usable.
+            move_back = format_command(t"rollbook-records move-back {file}")
             log.warning(
                 "records_may_be_in_etcd",
                 file=str(file),
                 effect="this registry has used etcd before, and records that exist only there are not "
-                f"served; to merge them, run `rollbook-records move-back {file}`",
+                f"served; to merge them, run `{move_back}`",
             )
     return _describe_origin(copy) if is_elsewhere else ""
 
@@ -117,19 +120,20 @@ class EtcdLocationCheck:
         settings = self._settings
         file, copy_file = settings.data_dir / RECORDS_FILE, settings.data_dir / ETCD_COPY_FILE
         own = await asyncio.to_thread(summarize_database, file)
+        move = format_command(t"rollbook-records move {file}")
         was_used_last = not own.is_unused and (not copy.records or own.modified_at > copy.modified_at)
         if own.is_in_use or (was_used_last and not await self._etcd_contains(file)):
             raise StoreOpenError(
                 StoreOutcome.REFUSED,
                 f"{file} contains {own.records} records that have not been moved to etcd; run "
-                f"`rollbook-records move {file}`, or move the file away to start without them",
+                f"`{move}`, or move the file away to start without them",
             )
         if not own.is_unused:
             log.warning(
                 "records_file_ignored",
                 file=str(file),
                 effect="only the records in etcd are served",
-                remedy=f"to merge the records in the file into etcd, run `rollbook-records move {file}`",
+                remedy=f"to merge the records in the file into etcd, run `{move}`",
             )
         if copy.is_unused or not copy.origin:  # A copy without an origin is incomplete.
             return
@@ -143,12 +147,13 @@ class EtcdLocationCheck:
         # new prefix, it would discard the copy.
         if count == 0 or (count is None and has_new_prefix):
             previous = previous or _describe_origin(copy)
+            move = format_command(t"rollbook-records move {copy_file}")
             raise StoreOpenError(
                 StoreOutcome.REFUSED,
                 f"this registry last stored {copy.records} records in {previous}, but the configured etcd "
                 f"{'has none' if count == 0 else 'did not respond'} under the prefix {settings.etcd_prefix}; "
                 "check --etcd-endpoints and --etcd-prefix. To take the records along, run "
-                f"`rollbook-records move {copy_file}` with the registry's settings (with Helm, set "
+                f"`{move}` with the registry's settings (with Helm, set "
                 "store.etcd.moved=true). To start without them, delete that file, and run "
                 "`rollbook-records accept-store`",
             )

@@ -19,6 +19,7 @@ from rollbook_cli.diagnose.doctor.registry.store import check_store
 from rollbook_cli.diagnose.doctor.server import CONNECT_TIMEOUT, Server
 from rollbook_common.api.bridge_report import BridgeReport
 from rollbook_common.api.installation import InstallationReport
+from rollbook_common.program.shell_commands import format_command
 
 
 class _OpenApiInfo(msgspec.Struct):
@@ -108,10 +109,8 @@ def _describe_sidecar(url: str, health: _SidecarHealth) -> Finding:
             f"sidecar {health.version} is connected to {health.registry}; "
             f"registration: {health.registration}",
         )
-    advice = (
-        "To check the registry from this machine, run: "
-        f"rollbook doctor --at {urlsplit(health.registry).hostname}"
-    )
+    command = format_command(t"rollbook doctor", at=urlsplit(health.registry).hostname)
+    advice = f"To check the registry from this machine, run: {command}"
     cause = f" ({health.connection_error})" if health.connection_error else ""
     detail = f"sidecar is not connected to a registry{cause}; its cache is {health.age} seconds old"
     return Finding("error", url, detail, advice)

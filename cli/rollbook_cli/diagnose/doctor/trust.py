@@ -19,6 +19,7 @@ from rollbook_common.kubernetes import trusted_cas
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.pods import is_active, read_environment
 from rollbook_common.net.tls import find_certificates, read_validity_period
+from rollbook_common.program.shell_commands import format_command
 from rollbook_common.program.wording import format_count
 lazy from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 
@@ -172,11 +173,11 @@ def _has_ca_file(spec: str, installation: Installation) -> bool:
 def check_previous_cas(installation: Installation) -> Iterator[ClusterFinding]:
     if previous := set(installation.stored_cas) - set(installation.secret_cas):
         namespace, name = installation.source.split("/")
+        command = format_command(t"kubectl -n {namespace} patch configmap {name} -p '{{\"data\":null}}'")
         advice = (
             "The operator removes previous CAs when all replicas serve the new certificate, which normally "
             "takes up to two minutes. If you remove them sooner, clients will reject the replicas that "
-            "still serve the old certificate. To remove a compromised CA anyway, run: "
-            f"kubectl -n {namespace} patch configmap {name} -p '{{\"data\":null}}'"
+            f"still serve the old certificate. To remove a compromised CA anyway, run: {command}"
         )
         yield "warning", SUBJECT, f"pods still trust {format_count(len(previous), 'previous CA')}", advice
 

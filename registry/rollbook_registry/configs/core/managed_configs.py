@@ -7,6 +7,7 @@ from rollbook.model.config_responses import ROLLOUT_FAILED
 from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, ConfigKey
 from rollbook.phrases import Phrase
 from rollbook_common.api.rollout_updates import RolloutUpdate
+from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import ConfigRecord
 from rollbook_registry.configs.core.write_request import Author
@@ -61,9 +62,12 @@ def check_rollout_update(
     if status.percent and not has_own_beta:
         raise Problem("precondition_failed", "someone stopped the gray release", field="gray")
     if update.targets and has_beta and not has_own_beta:
+        command = format_command(
+            t"rollbook config gray stop {config.data_id} beta", namespace=config.namespace, group=config.group
+        )
         raise Problem(
             "precondition_failed",
-            f"{config} already has a gray release named beta; stop it with `rollbook config gray stop`",
+            f"{config} already has a gray release named beta; stop it with `{command}`",
             field="gray",
         )
     return True

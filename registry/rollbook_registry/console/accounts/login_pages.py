@@ -1,12 +1,12 @@
 """Pages for logging in and out, creating the first administrator, and viewing your own permissions."""
 
-import shlex
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
 from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.auth.audit import note_effect
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
@@ -44,7 +44,7 @@ class LoginView(NamedTuple):
     problem: Problem | None
     ended: str
     lacks_users: bool
-    audience: str
+    token_command: str
     form_token: str
 
 
@@ -139,7 +139,7 @@ class LoginPages:
         self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
         login = await self._sessions.issue_command_line_token(request.http, request.viewer)
         note_effect()  # a reload must show this token instead of issuing another
-        command = shlex.join(["rollbook", "login", REGISTRY_URL.get(), "--token", login.access_token])
+        command = format_command(t"rollbook login {REGISTRY_URL.get()}", token=login.access_token)
         return await self.show_account(request, login_command=command, token_ttl=login.token_ttl)
 
     async def show_account(
@@ -179,7 +179,9 @@ class LoginPages:
             problem=problem,
             ended=request.http.get(ENDED_SESSION_KEY, ""),
             lacks_users=self._sessions.login_kinds.password and self._sessions.lacks_users(),
-            audience=self._audience,
+            token_command=format_command(
+                t"kubectl -n NAMESPACE create token ACCOUNT", audience=self._audience
+            ),
             form_token=self._sessions.make_form_token(request.http),
         )
         return self._renderer.render_page(

@@ -4,7 +4,6 @@ The form carries the ETag of the diff that it shows. The page does not update it
 then approve a change that appeared a moment before the click.
 """
 
-import shlex
 from typing import Final, NamedTuple
 
 from aiohttp import web
@@ -17,6 +16,7 @@ from rollbook.phrases import Phrase
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.syntax import find_publish_warnings
+from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.configs.core.proposal_rules import compute_proposal_etag, make_no_proposal_error
 from rollbook_registry.configs.core.records import PROPOSAL, VersionKey
@@ -117,7 +117,13 @@ class ProposalPages:
             notices=notices,
             can_publish=center.access.can_access(viewer, key, WRITE),
             is_own=is_author and center.access.can_access(viewer, key, PROPOSE),
-            command=_format_rollout_command(key, etag),
+            command=format_command(
+                t"rollbook config rollout {key.data_id}",
+                proposal=True,
+                etag=etag,
+                namespace=key.namespace,
+                group=key.group,
+            ),
             form_token=self._context.sessions.make_form_token(request.http),
             problem=problem,
         )
@@ -125,10 +131,3 @@ class ProposalPages:
         return await self._context.renderer.render_large_page(
             "config_proposal.html", view, diff=lines, viewer=viewer, path=request.http.path, status=status
         )
-
-
-def _format_rollout_command(key: ConfigKey, etag: str) -> str:
-    """Name the namespace and group even if they are the defaults, because the CLI may have other defaults."""
-    options = ["--proposal", f"--etag={etag}", f"--namespace={key.namespace}", f"--group={key.group}"]
-    words = [*options, "--", key.data_id] if key.data_id.startswith("-") else [key.data_id, *options]
-    return shlex.join(["rollbook", "config", "rollout", *words])

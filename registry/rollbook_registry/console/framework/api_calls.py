@@ -5,8 +5,8 @@ Executing it invokes the API's own route handler, so the console cannot bypass t
 permission checks.
 """
 
-import shlex
 from collections.abc import Iterable, Mapping
+from string.templatelib import Template
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlencode
 
@@ -17,6 +17,7 @@ from multidict import CIMultiDict
 from rollbook.model.configs import IF_VERSION_HEADER, ConfigKey
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
 from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.api.declarations.api_request import ApiRequest, make_large_body_error
 from rollbook_registry.api.declarations.route_types import TEXT, Route
 from rollbook_registry.api.http.audit_events import describe_route
@@ -157,25 +158,25 @@ class ApiCaller:
             path = path.replace(f"{{{name}}}", quote(value, safe=":@"))
         return f"{path}?{urlencode(call.query)}" if call.query else path
 
-    def format_curl(self, call: ApiCall, *, base_url: str, login: str = "") -> str:
+    def format_curl(self, call: ApiCall, *, base_url: str, login: Template) -> str:
         """Format a call as a ``curl`` command for a POSIX shell.
 
         Args:
             base_url: The registry's scheme, host, and port.
-            login: The ``curl`` options that authenticate as the viewer, already shell-quoted.
+            login: The ``curl`` options that authenticate as the viewer.
         """
         route = self._routes[call.operation_id]
-        words = ["curl", *([login] if login else [])]
+        options = []
         if call.text is not None:
-            words.append(f"-T {shlex.quote(call.path['dataId'])}")
+            options += ["-T", call.path["dataId"]]
         elif route.method != "GET":
-            words.append(f"-X {route.method}")
-        words += [f"-H {shlex.quote(f'{name}: {value}')}" for name, value in call.make_conditions().items()]
-        words.append(shlex.quote(base_url + self._make_path(call)))
-        command = " ".join(words)
+            options += ["-X", route.method]
+        for name, value in call.make_conditions().items():
+            options += ["-H", f"{name}: {value}"]
+        command = format_command(t"curl" + login + t" {[*options, base_url + self._make_path(call)]}")
         if call.body is None:
             return command
-        body = shlex.quote(msgspec.json.encode(call.body).decode())
-        data = "-d " + body.replace(PASSWORD_PLACEHOLDER, "'\"$PASSWORD\"'")
+        body = format_command(t"-d {msgspec.json.encode(call.body).decode()}")
+        data = body.replace(PASSWORD_PLACEHOLDER, "'\"$PASSWORD\"'")
         separator = " \\\n  " if len(command) + len(data) > _MAX_LINE_LENGTH else " "
         return command + separator + data

@@ -16,8 +16,8 @@ import hashlib
 import hmac
 import re
 import secrets
-import shlex
 import time
+from string.templatelib import Template
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -254,25 +254,23 @@ class BrowserSessions:
             samesite="Strict",
         )
 
-    def format_curl_login(self, viewer: ClientIdentity) -> str:
-        """Return the ``curl`` option that authenticates as the viewer.
+    def format_curl_login(self, viewer: ClientIdentity) -> Template:
+        """Return the ``curl`` option that authenticates as the viewer, with a leading space.
 
         If the command cannot use the viewer's identity, the option contains a placeholder instead.
         """
         if not self.login_kinds.any:
-            return ""
+            return t""
         if viewer.is_local_user:
-            return f"-u {viewer.name}"
+            return t" -u {viewer.name}"
         if not self.login_kinds.token and not viewer.is_external:
-            return "-u USER"
+            return t" -u USER"
         account = viewer.service_account or viewer.name
         if viewer.is_external or "/" not in account:
-            return '-H "Authorization: Bearer $TOKEN"'
+            return t' -H "Authorization: Bearer $TOKEN"'
         namespace, _, name = account.partition("/")
-        command = (
-            f"kubectl -n {namespace} create token {name} --audience {shlex.quote(self._settings.audience)}"
-        )
-        return f'-H "Authorization: Bearer $({command})"'
+        command = t"kubectl -n {namespace} create token {name} --audience {self._settings.audience}"
+        return t' -H "Authorization: Bearer $(' + command + t')"'
 
     # --- forms -----------------------------------------------------------------------------------------
 

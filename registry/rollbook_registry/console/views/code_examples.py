@@ -1,12 +1,12 @@
 """Generates the curl, Python, and Java examples shown on service and configuration pages."""
 
 import json
-import shlex
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
+from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.console.text.translation import gettext
 
 SIDECAR_URL: Final = "http://localhost:8849"
@@ -62,6 +62,7 @@ def _make_examples(
 ) -> list[CodeExample]:
     scheme, _, host = url.partition("://")
     query = urlencode(_find_scope(key))
+    sidecar_url, registry_url = f"{SIDECAR_URL}{sidecar_path}?{query}", f"{url}{path}?{query}"
     address = f"{'rollbooks' if scheme == 'https' else 'rollbook'}://{host}"
     properties = [
         ("serverAddr", host),
@@ -69,10 +70,8 @@ def _make_examples(
     ]
     settings = "".join(f"properties.put({json.dumps(n)}, {json.dumps(value)});\n" for n, value in properties)
     return [
-        CodeExample(
-            gettext("Sidecar API (from inside a pod)"), _format_curl(SIDECAR_URL + sidecar_path, query)
-        ),
-        CodeExample(gettext("Registry HTTP API"), _format_curl(url + path, query)),
+        CodeExample(gettext("Sidecar API (from inside a pod)"), format_command(t"curl {sidecar_url}")),
+        CodeExample(gettext("Registry HTTP API"), format_command(t"curl {registry_url}")),
         CodeExample(gettext("Python SDK"), _PYTHON.format(address=json.dumps(address), body=python_body)),
         CodeExample(
             gettext("Java (Nacos client)"), f"Properties properties = new Properties();\n{settings}{java}"
@@ -81,15 +80,10 @@ def _make_examples(
 
 
 def _find_scope(key: ServiceKey | ConfigKey) -> dict[str, str]:
-    scope = {"namespace": key.namespace, "group": key.group}
-    defaults = {"namespace": DEFAULT_NAMESPACE, "group": DEFAULT_GROUP}
-    return {name: value for name, value in scope.items() if value != defaults[name]}
+    """Always name the namespace, because a sidecar and the SDK default to their pod's namespace."""
+    return {"namespace": key.namespace} | ({} if key.group == DEFAULT_GROUP else {"group": key.group})
 
 
 def _format_arguments(name: str, key: ServiceKey | ConfigKey) -> str:
     scope = [f"{argument}={json.dumps(value)}" for argument, value in _find_scope(key).items()]
     return ", ".join([json.dumps(name), *scope])
-
-
-def _format_curl(url: str, query: str) -> str:
-    return f"curl {shlex.quote(f'{url}?{query}' if query else url)}"

@@ -4,11 +4,11 @@ By default, kubectl goes back by one revision. That revision may have failed too
 the bad one. Pods do not carry the number of their revision, so the command looks it up.
 """
 
-import shlex
 from collections.abc import Sequence
 from typing import Final
 
 from rollbook_common.api.failures import FailingPod
+from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.incidents.core.reports import WorkloadEvent
 
 _REVISION_NUMBERS: Final = {
@@ -26,16 +26,11 @@ def make_undo_command(rollout: WorkloadEvent, pods: Sequence[FailingPod]) -> str
     if not rollout.can_undo or not rollout.working_revision or kind not in _REVISION_NUMBERS:
         return ""
     resource, field = _REVISION_NUMBERS[kind]
-    number = _kubectl(
-        namespace, "get", f"{resource}/{name}-{rollout.working_revision}", f"-o=jsonpath={field}"
-    )
-    command = f"{_kubectl(namespace, 'rollout', 'undo', rollout.workload)} --to-revision=$({number})"
+    revision = f"{resource}/{name}-{rollout.working_revision}"
+    number = t"kubectl get {revision} {f'-o=jsonpath={field}'} -n {namespace}"
+    command = t"kubectl rollout undo {rollout.workload} -n {namespace} --to-revision=$(" + number + t")"
     # A StatefulSet does not replace a pod that is not ready, even after an undo.
     stuck = [p.name for p in pods if (p.namespace, p.name.rpartition("-")[0]) == (namespace, name)]
     if kind == "statefulset" and stuck:
-        command += f" && {_kubectl(namespace, 'delete', 'pod', *stuck)}"
-    return command
-
-
-def _kubectl(namespace: str, *arguments: str) -> str:
-    return shlex.join(["kubectl", *arguments, "-n", namespace])
+        command += t" && kubectl delete pod {stuck} -n {namespace}"
+    return format_command(command)

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import AtomicFile, sync_directory
+from rollbook_common.program.shell_commands import format_command
 from rollbook_common.program.wording import format_count
 from rollbook_registry.storage.core.encryption import KeyRing
 from rollbook_registry.storage.core.interface import KeyChange, RecordStore, StoreOpenError, StoreOutcome
@@ -234,11 +235,12 @@ class Mover(NamedTuple):
         last = copy if copy.exists() else moved_path(self.file)
         known = summarize_database(last)
         if not known.is_unused and known.records > len(records):
+            command = format_command(t"rollbook-records move {last}")
             raise Problem(
                 "conflict",
                 f"{self.place} has no records, but {last} has {format_count(known.records, 'record')}; check "
                 f"--etcd-endpoints and --etcd-prefix. If etcd has lost its data, restore it with "
-                f"`rollbook-records move {last}` (with Helm, set store.etcd.moved=true)",
+                f"`{command}` (with Helm, set store.etcd.moved=true)",
             )
 
     def _warn_if_copy_cannot_fit(self) -> None:

@@ -1,14 +1,15 @@
 """The checks of ``rollbook doctor`` for configurations that are broken or have not reached their clients."""
 
-import shlex
 from collections.abc import AsyncIterator
 
 import click
 
 from rollbook.model.config_responses import ROLLOUT_FAILED, ConfigPage, PodDeliveries
 from rollbook.model.configs import FORMAL
+from rollbook.net.http_client import make_scope_query
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.diagnose.doctor.findings import MAX_LISTED, Finding, describe_silent_replicas
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_common.api.broken_configs import BrokenConfigs
 from rollbook_common.api.config_delivery import ConfigMismatches, describe_state, group_problems
 from rollbook_common.program.wording import format_count
@@ -25,12 +26,12 @@ async def check_deliveries(api: ApiClient) -> AsyncIterator[Finding]:
         return
     undelivered = group_problems(report)
     for key, state, count, reason in undelivered[:MAX_LISTED]:
-        config = shlex.join([key.data_id, "--namespace", key.namespace, "--group", key.group])
+        command = format_follow_up(t"rollbook config clients {key.data_id}", **make_scope_query(key))
         yield Finding(
             "warning",
             f"configuration {key}",
             f"{describe_state(state, '')} in {format_count(count, 'client')}{reason and ': '}{reason}",
-            f"Run `rollbook config clients {config}` to list them.",
+            f"Run `{command}` to list them.",
         )
     if (more := len(undelivered) - MAX_LISTED) > 0:
         yield Finding("warning", subject, f"{more} more not applied")
@@ -50,13 +51,13 @@ async def check_mismatches(api: ApiClient) -> AsyncIterator[Finding]:
         return
     for found in report.mismatches[:MAX_LISTED]:
         namespace, group, data_id = found.missing.split("/", 2)
-        config = shlex.join([data_id, "--namespace", namespace, "--group", group])
+        command = format_follow_up(t"rollbook config clients {data_id}", namespace=namespace, group=group)
         yield Finding(
             "warning",
             f"configuration {found.missing}",
             f"clients are watching it, but it does not exist; {found.unwatched} exists and is unwatched",
             "If the clients need that content, correct their namespace and group, or publish it where "
-            f"they expect it. Run `rollbook config clients {config}` to list them.",
+            f"they expect it. Run `{command}` to list them.",
         )
     if (more := len(report.mismatches) - MAX_LISTED) > 0:
         yield Finding("warning", subject, f"{more} more may be in the wrong namespace or group")
@@ -73,15 +74,17 @@ async def check_broken_configs(api: ApiClient) -> AsyncIterator[Finding]:
             yield Finding("warning", subject, f"could not be checked: {error.message}")
         return
     for config in report.configs[:MAX_LISTED]:
-        scope = ["--namespace", config.namespace, "--group", config.group]
         version, advice = f"version {config.version}", "Publish corrected content."
         if config.gray != FORMAL:
             version, advice = f"gray release {config.gray}", "Correct or stop the gray release."
         elif config.source:
             advice = f"Correct the content in {config.source}."
         elif config.last_valid_version:
-            arguments = shlex.join([config.data_id, str(config.last_valid_version), *scope])
-            advice = f"Publish corrected content, or run `rollbook config rollback {arguments}`."
+            command = format_follow_up(
+                t"rollbook config rollback {config.data_id} {config.last_valid_version}",
+                **make_scope_query(config.key),
+            )
+            advice = f"Publish corrected content, or run `{command}`."
         yield Finding(
             "warning", f"configuration {config.key}", f"{version} does not parse: {config.error}", advice
         )

@@ -13,10 +13,11 @@ from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.diagnose.doctor.findings import ClusterFinding
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.fetching import fetch_instances_by_service, fetch_overrides, get_service_key
 from rollbook_cli.services.instance_selection import find_current_keys
-from rollbook_cli.services.traffic_warnings import format_delete_command, format_override_arguments
+from rollbook_cli.services.traffic_warnings import format_delete_command
 from rollbook_common.api.nacos_clients import InstancePods
 from rollbook_common.api.responses import OverrideListed
 from rollbook_common.program.tables import make_visible
@@ -73,12 +74,10 @@ def _is_routine_update(override: OverrideListed) -> bool:
 
 
 def _advise_move(override: OverrideListed, key: str) -> str:
-    delete = format_delete_command(override)
-    command = f"rollbook override set {format_override_arguments(override, key)}"
     return (
-        f"To keep this override, run `{command}` with its values as options, such as --disabled. Then delete "
-        f"the previous key, if it remains, with `{delete}`. To discard the override, run only the second "
-        "command. If a manifest defines the override, update the manifest too."
+        f"To keep this override, run `{_format_set_command(override, key)}`. Then delete the previous key, "
+        f"if it remains, with `{format_delete_command(override)}`. To discard the override, run only the "
+        "second command. If a manifest defines the override, update the manifest too."
     )
 
 
@@ -86,10 +85,20 @@ def _advise_rewrite(override: OverrideListed) -> str:
     # If an administrator rewrote an application's own update, the application might be unable to undo it.
     if override.override.reason == NACOS_OVERRIDE_REASON:
         return "Repeat the instance update through the Nacos API, or recreate the pod."
-    command = f"rollbook override set {format_override_arguments(override, override.key)}"
-    return (
-        f"To tie the override to the pod, run `{command}` with an option that repeats one of the override's "
-        "values, such as --disabled if the pod is offline."
+    return f"To tie the override to the pod, run `{_format_set_command(override, override.key)}`."
+
+
+def _format_set_command(override: OverrideListed, key: str) -> str:
+    values = override.override
+    return format_follow_up(
+        t"rollbook override set {override.service} {key}",
+        namespace=override.namespace,
+        group=override.group,
+        enabled=values.enabled is True,
+        disabled=values.enabled is False,
+        weight=values.weight,
+        metadata=[f"{name}={value}" for name, value in values.metadata.items()],
+        reason=values.reason or None,
     )
 
 

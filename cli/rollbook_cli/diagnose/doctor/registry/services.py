@@ -1,6 +1,5 @@
 """The checks of ``rollbook doctor`` for services that are down, are failing, or were never registered."""
 
-import shlex
 from collections.abc import AsyncIterator, Iterator
 
 import click
@@ -10,6 +9,7 @@ from rollbook.net.http_client import make_scope_query, service_url_path
 from rollbook_cli.admin.namespaces import fetch_namespaces
 from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.diagnose.doctor.findings import MAX_LISTED, Finding, describe_silent_replicas
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_common.api.failures import POD_PROBLEMS, Failure, FailureReport
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.private_instances import MISSING_NETWORK_ADVICE
@@ -26,8 +26,9 @@ async def check_outages(api: ApiClient) -> AsyncIterator[Finding]:
         yield Finding("warning", "services", f"could not be checked: {error.message}")
         return
     for outage in report.outages[:MAX_LISTED]:
-        service = shlex.join([outage.service, "--namespace", outage.namespace, "--group", outage.group])
-        advice = f"Run `rollbook describe {service}` for details, or `rollbook dismiss` if this is expected."
+        describe = format_follow_up(t"rollbook describe {outage.service}", **make_scope_query(outage.key))
+        dismiss = format_follow_up(t"rollbook dismiss {outage.service}", **make_scope_query(outage.key))
+        advice = f"Run `{describe}` for details, or `{dismiss}` if this is expected."
         detail = f"down: {outage.because}{leads.get(outage.key, '')}"
         yield Finding("warning", f"service {outage.key}", detail, advice)
     if (more := len(report.outages) - MAX_LISTED) > 0:
@@ -90,11 +91,9 @@ def _describe_failures(
     down = {outage.key for outage in outages.outages}
     failures = [failure for failure in report.failures if failure.key not in down]
     for failure in failures[:MAX_LISTED]:
-        service = shlex.join([failure.service, "--namespace", failure.namespace, "--group", failure.group])
+        command = format_follow_up(t"rollbook describe {failure.service}", **make_scope_query(failure.key))
         detail = f"failing: {failure.because}{leads.get(failure.key, '')}"
-        yield Finding(
-            "warning", f"service {failure.key}", detail, f"Run `rollbook describe {service}` for details."
-        )
+        yield Finding("warning", f"service {failure.key}", detail, f"Run `{command}` for details.")
     if (more := len(failures) - MAX_LISTED) > 0:
         yield Finding("warning", "services", f"{more} more failing", "The console's overview lists them.")
     if report.silent_replicas and not report.includes_pods:
