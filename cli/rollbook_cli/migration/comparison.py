@@ -356,8 +356,9 @@ def _format_key(instance: NacosInstance) -> InstanceKey:
 
 
 def _format_command(place: dict[str, Any], instance: str, **options: object) -> str:
-    command = t"rollbook override set {place['service']} {instance}"
-    return f"`{format_follow_up(command, **options, namespace=place['namespace'], group=place['group'])}`"
+    scope = {"namespace": place["namespace"], "group": place["group"]}
+    command = format_follow_up(t"rollbook override set {place['service']} {instance}", **options, **scope)
+    return f"`{command}`"
 
 
 def _explain_offline(place: dict[str, Any], instance_key: str) -> str:

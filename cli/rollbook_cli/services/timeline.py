@@ -250,8 +250,11 @@ def _describe_remedy(suspect: Suspect) -> str:
     if suspect.managed_by and entry.kind == CONFIG:
         return f"Restore the content in {suspect.managed_by}, which manages it."
     if suspect.previous_version:
-        command = t"rollbook config rollback {entry.name} {suspect.previous_version}"
-        return f"{label}: {format_follow_up(command, **make_scope_query(entry.config))}"
+        scope = make_scope_query(entry.config)
+        command = format_follow_up(
+            t"rollbook config rollback {entry.name} {suspect.previous_version}", **scope
+        )
+        return f"{label}: {command}"
     return "No earlier version is left to try."
 
 

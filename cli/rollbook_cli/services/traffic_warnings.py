@@ -134,14 +134,15 @@ async def warn_of_other_services(
                 continue
             names = ", ".join(key.name if key[:2] == scope[:2] else "/".join(key) for key in others)
             state = "still receives traffic" if offline else "is still offline"
-            change = (
-                t"rollbook offline --all-services {found.name}"
-                if offline
-                else t"rollbook online --all-services {found.name}"
-            )
+            if offline:
+                command = format_follow_up(
+                    t"rollbook offline --all-services {found.name}", namespace=scope[0]
+                )
+            else:
+                command = format_follow_up(t"rollbook online --all-services {found.name}", namespace=scope[0])
             _warn(
                 f"{found.name} {state} in {format_count(len(others), 'other service')}: {names}. To include "
-                f"all of its services, run `{format_follow_up(change, namespace=scope[0])}`."
+                f"all of its services, run `{command}`."
             )
 
 
@@ -197,8 +198,8 @@ async def warn_of_remaining_overrides(
 
 
 def format_delete_command(override: OverrideListed) -> str:
-    command = t"rollbook override delete --exact {override.service} {override.key}"
-    return format_follow_up(command, namespace=override.namespace, group=override.group)
+    scope = {"namespace": override.namespace, "group": override.group}
+    return format_follow_up(t"rollbook override delete --exact {override.service} {override.key}", **scope)
 
 
 async def warn_of_last_instance(api: ApiClient, service: str, keys: Collection[str]) -> None:

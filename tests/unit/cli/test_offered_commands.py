@@ -10,6 +10,7 @@ from string.templatelib import Interpolation, Template
 import click
 import pytest
 
+from rollbook.net.http_client import service_url_path
 from rollbook_cli.commands import main
 from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.tools.records.cli import main as records_main
@@ -22,6 +23,12 @@ NAMES += ["a\\b", "订单", "-", "--", "-n", "-old", "--help", "-a b", ""]
 WITHOUT_NAMESPACE = {"context", "diff", "doctor", "login", "namespace", "namespaces", "roles", "user"}
 """The subcommands that ``--namespace`` does not affect."""
 
+PROGRAM = rf"(?<![\w/.-])(rollbook( ({'|'.join(main.commands)})s?|-\w+|(?= \{{))|kubectl|helm|curl)"
+MAY_BUILD_COMMAND = re.compile(
+    r'(rollbook(-\w+)?|kubectl|helm|curl) [^`\n]*(\{|"\n)|shlex|shell_commands|follow_ups'
+)
+"""Selects the files that are worth parsing, because parsing all of them takes several seconds."""
+
 
 @pytest.fixture(scope="module")
 def source():
@@ -29,9 +36,9 @@ def source():
     return [
         (f"{path.relative_to(ROOT)}:{node.lineno}", node)
         for path in ROOT.glob("*/rollbook*/**/*.py")
-        if re.search(r"rollbook[ \"-]|kubectl|helm |curl", text := path.read_text())
+        if MAY_BUILD_COMMAND.search(text := path.read_text())
         for node in ast.walk(ast.parse(text))
-        if isinstance(node, ast.JoinedStr | ast.TemplateStr | ast.Call | ast.List)
+        if isinstance(node, ast.JoinedStr | ast.TemplateStr | ast.Call)
     ]
 
 
@@ -84,11 +91,12 @@ def test_every_offered_command_passes_any_name_to_the_real_parser(source):
 
 
 def test_every_offered_command_names_its_namespace_and_only_options_that_exist(source):
-    calls = [(place, node) for place, node in source if isinstance(node, ast.Call) and node.args]
-    for place, call in calls:
-        if not is_rollbook_template(call.args[0]):
+    calls = {node.args[0]: node for _, node in source if isinstance(node, ast.Call) and node.args}
+    for place, template in source:
+        if not is_rollbook_template(template):
             continue
-        words = get_text(call.args[0]).split()
+        assert template in calls, f"{place}: pass the template directly, so that this test can check the call"
+        call, words = calls[template], get_text(template).split()
         names = [each.arg for each in call.keywords if each.arg]
         for name in names:
             parse([*words, f"--{name.replace('_', '-')}", "--help"])
@@ -97,9 +105,7 @@ def test_every_offered_command_names_its_namespace_and_only_options_that_exist(s
 
 
 def test_no_command_is_built_by_hand(source):
-    command_with_value = re.compile(
-        r"(?<![\w/.-])(rollbook(-\w+)?|kubectl|helm|curl)( [\w./=-]+)* [\w./=-]*\{\}"
-    )
+    command_with_value = re.compile(PROGRAM + r"( [\w./=-]+)* [\w./=-]*\{\}")
     offenders = [
         place
         for place, node in source
@@ -110,7 +116,7 @@ def test_no_command_is_built_by_hand(source):
             and "'rollbook'" in ast.unparse(node)
         )
     ]
-    assert offenders == [], "use format_command or format_follow_up"
+    assert not offenders, f"use format_command or format_follow_up in {', '.join(offenders)}"
 
 
 @pytest.mark.parametrize(
@@ -142,16 +148,19 @@ async def paste(cli, output, start):
 @pytest.mark.parametrize("service", ["orders", "-订单$HOME;it's*!"])
 async def test_a_pasted_hint_ignores_the_namespace_of_the_context(cli, registry, service):
     await cli("login", registry.url, "-n", "prod")
-    await cli("register", "--persistent", "-n", "prod", "--", service, "10.0.0.1:80")
-    await cli("register", "--persistent", "-n", "public", "--group", "G", "--", service, "10.0.0.2:80")
+    for namespace, ip in {"prod": "10.0.0.1", "public": "10.0.0.2"}.items():
+        path = f"{service_url_path(service)}/instances?namespace={namespace}&group=G"
+        await registry.request("POST", path, json={"ip": ip, "port": 80})
     failed = await cli("offline", "-n", "public", "--group", "G", "--", service, "x", status=1)
     listed = (await paste(cli, failed.output, "rollbook get")).output
     assert ("10.0.0.1" in listed, "10.0.0.2" in listed) == (False, True)
 
 
 @pytest.mark.parametrize("option", ["--context", "--at"])
-async def test_a_pasted_hint_changes_only_the_registry_and_namespace_that_it_came_from(cli, start, option):
-    staging, prod = await start(), await start()
+async def test_a_pasted_hint_changes_only_the_registry_and_namespace_that_it_came_from(
+    cli, start, tmp_path, option
+):
+    staging, prod = await start(), await start(data_dir=tmp_path / "prod")
     for name, registry in {"staging": staging, "prod": prod}.items():
         await cli("login", registry.url, "--context", name, "-n", "shop")
         for namespace in ("public", "shop"):

@@ -4,7 +4,7 @@ from typing import Final
 
 from rollbook.errors import Problem
 from rollbook.model.config_responses import ROLLOUT_FAILED
-from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, ConfigKey
+from rollbook.model.configs import BETA, BRIDGE_SOURCE_PREFIX, ConfigKey
 from rollbook.phrases import Phrase
 from rollbook_common.api.rollout_updates import RolloutUpdate
 from rollbook_common.program.shell_commands import format_command
@@ -63,7 +63,9 @@ def check_rollout_update(
         raise Problem("precondition_failed", "someone stopped the gray release", field="gray")
     if update.targets and has_beta and not has_own_beta:
         command = format_command(
-            t"rollbook config gray stop {config.data_id} beta", namespace=config.namespace, group=config.group
+            t"rollbook config gray stop {config.data_id} {BETA}",
+            namespace=config.namespace,
+            group=config.group,
         )
         raise Problem(
             "precondition_failed",
