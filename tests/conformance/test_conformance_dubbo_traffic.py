@@ -74,7 +74,7 @@ async def test_provider_that_is_offline_in_all_services_receives_no_calls(
         warning = await rollbook("split", INTERFACE_SERVICE, "track=canary", "10%")
         assert "warming up 2 providers" in warning
         warning = await rollbook("split", INTERFACE_SERVICE, "track=canary", "0%")
-        assert "\n  rollbook split greeter track=canary 0%\n" in warning
+        assert "\n  rollbook split greeter track=canary 0% --namespace " in warning
         assert "Dubbo" not in await rollbook("split", "greeter", "track=canary", "0%")
         await wait_for_providers(consumer, "stable")
         assert await consumer.do("call", times=200) == {"responses": {"stable": 200}, "failures": {}}

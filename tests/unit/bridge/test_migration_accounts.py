@@ -116,7 +116,7 @@ async def test_the_printed_commands_create_users_and_administrators(cli, fake):
     fake.roles += [("ROLE_ADMIN", "alice"), ("ROLE_ADMIN", "bob")]
     findings = json.loads((await cli.status(*fake.remote, "-o", "json")).stdout)["findings"]
     commands = {each["name"]: re.search("`(.*)`", each["detail"])[1] for each in findings}
-    assert shlex.split(commands.pop("it's $(me)")) == ["rollbook", "user", "set", "it's $(me)"]
+    assert shlex.split(commands.pop("it's $(me)"))[:4] == ["rollbook", "user", "set", "it's $(me)"]
     assert commands.keys() == {"alice", "bob"}
     for command in " && ".join(commands.values()).split(" && "):
         prompt = "" if "--administrator" in command else " --password-file -"

@@ -206,4 +206,5 @@ async def test_nacos_pod_gets_a_warning_each_time_that_registration_is_turned_of
     assert (
         "all traffic to port 8080 of service orders" if was_registered else "traffic to instances"
     ) in notes[0]
-    assert "`rollbook offline SERVICE orders-1`" in notes[0]
+    namespace = "shop" if was_registered else "public"
+    assert f"`rollbook offline --all-services orders-1 --namespace {namespace}`" in notes[0]

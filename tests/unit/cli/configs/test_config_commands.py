@@ -181,7 +181,7 @@ async def test_conflicting_edit_is_saved_to_a_file(registry, run, editor, tmp_pa
     status, _, errors = await editing
     (file,) = leftover_files(tmp_path)
     assert (status, file.read_bytes(), current_content(registry)) == (1, b"a: mine\n", b"a: theirs\n")
-    assert f"`rollbook config diff app.yaml {file}`" in errors
+    assert f"`rollbook config diff app.yaml {file} --namespace public --group DEFAULT_GROUP " in errors
     assert f"Your edits have been saved to {file}" in errors
 
 

@@ -58,8 +58,8 @@ class Pod:
         (finding,) = (each for each in findings if "override" in json.dumps(each))
         return finding
 
-    async def follow(self, advice, *options, position=-1):
-        result = await self.run(*shlex.split(re.findall(r"`rollbook (.*?)`", advice)[position]), *options)
+    async def follow(self, advice, *, position=-1):
+        result = await self.run(*shlex.split(re.findall(r"`rollbook (.*?)`", advice)[position]))
         assert result.exit_code == 0, result.output
 
 
@@ -80,7 +80,7 @@ async def test_advice_moves_an_override_to_the_current_key_of_its_pod(pod):
     await pod.store_override()
     await pod.add_register_annotation()
     advice = (await pod.diagnose())["advice"]
-    await pod.follow(advice, "--disabled", position=0)
+    await pod.follow(advice, position=0)
     await pod.follow(advice)
     assert (await pod.diagnose())["level"] == "ok"
     assert [each.enabled for each in pod.list_instances()] == [False]
@@ -106,7 +106,7 @@ async def test_advice_ties_an_override_to_its_pod(pod):
     await pod.store_override()
     finding = await pod.diagnose()
     assert "not tied to pod orders-1" in finding["detail"]
-    await pod.follow(finding["advice"], "--disabled")
+    await pod.follow(finding["advice"])
     assert (await pod.diagnose())["level"] == "ok"
     await pod.add_register_annotation()
     assert [each.enabled for each in pod.list_instances()] == [False]

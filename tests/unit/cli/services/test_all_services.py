@@ -237,7 +237,8 @@ async def test_split_names_the_dubbo_services_that_have_a_different_split(rollbo
     for arguments in (("track in (canary)", "10%"), ("track in (canary)", "0%"), ("--clear",)):
         heading, command = (await rollbook("split", "greeter", *arguments)).stderr.splitlines()
         assert "also registered in 1 other Dubbo service" in heading
-        assert shlex.split(command) == ["rollbook", "split", INTERFACE, *arguments]
+        options = ["--namespace", "public", "--group", "DEFAULT_GROUP", "--at", registry.url]
+        assert shlex.split(command) == ["rollbook", "split", INTERFACE, *arguments, *options]
         is_shown = "following Dubbo services" in await registry.text(SERVICE_PAGE)
         assert is_shown == (arguments != ("--clear",))
         assert (await rollbook(*shlex.split(command)[1:])).stderr == ""
@@ -299,7 +300,7 @@ async def test_showing_a_split_never_suggests_overwriting_another(rollbook, regi
     for service, percent in ((INTERFACE, "10%"), ("greeter", "5%")):
         await rollbook("split", service, "track=canary", percent)
         warning = (await rollbook("split", "greeter")).stderr
-        assert warning.endswith(f"To compare the splits, run:\n  rollbook split {INTERFACE}\n")
+        assert f"To compare the splits, run:\n  rollbook split {INTERFACE} --namespace public " in warning
 
 
 @pytest.mark.parametrize("split", [("--clear",), ("track=canary", "10%")])

@@ -102,7 +102,9 @@ async def test_online_warns_if_the_instance_was_registered_as_disabled(registry)
 
 async def test_online_warns_if_the_instance_is_not_in_the_list(registry):
     await output_of(registry, "offline", "--absent", "orders", KEY)
-    assert f"run `rollbook explain orders {KEY}`" in await output_of(registry, "online", "orders", KEY)
+    assert f"run `rollbook explain orders {KEY} --namespace public " in await output_of(
+        registry, "online", "orders", KEY
+    )
 
 
 async def test_override_follows_a_pod_to_another_instance_cluster(registry):
@@ -151,7 +153,7 @@ async def test_a_mistyped_instance_is_neither_taken_offline_nor_brought_online(r
     for which, message in (
         ("10.0.0.1:8081", f"instance 10.0.0.1:8081 not found in service orders. Did you mean {KEY}?"),
         ("orders:8080:orders-7c9b", f"Did you mean {KEY}"),
-        ("x", "instance x not found in service orders. Run `rollbook get orders` to list its instances"),
+        ("x", "instance x not found in service orders. Run `rollbook get orders --namespace public "),
     ):
         for command, more in (
             ("offline", "If the instance has not registered yet, add --absent"),
@@ -262,7 +264,7 @@ async def test_failed_command_prints_the_reason_and_exits_with_status_1(registry
         ),
         (
             ("explain", "orders", "orders-7c9d"),
-            "instance orders-7c9d not found in service orders. Run `rollbook diff`",
+            "instance orders-7c9d not found in service orders. Run `rollbook diff --at ",
         ),
         (
             ("offline", "--absent", "orders", "10.0.0.1:8080", "--reason", "x" * 5000),

@@ -183,6 +183,8 @@ async def test_code_examples_run(registry, capsys):
         assert expected in capsys.readouterr().out
         curl = shlex.split(examples[1].code)[1].removeprefix(registry.url)
         assert (await registry.exchange("GET", curl))[0] == 200
+    # In a pod, the sidecar and the SDK would otherwise use the pod's namespace.
+    assert ("namespace=public" in config[0].code, 'namespace="public"' in config[2].code) == (True, True)
     _, text, _ = await fetch(registry, "/console/configs/public/G/app.yaml")
     assert "Code examples" in text
 

@@ -165,7 +165,7 @@ async def test_the_copied_command_runs_and_names_the_reviewed_proposal(registry,
     result = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=LONG_TIMEOUT)
     assert b"nothing can be verified" in result.stderr
     _, proposal, _ = await registry.request("GET", f"/configs/{data_id}/proposal", token=registry.root)
-    assert f"--etag={proposal['etag']}" in words
+    assert words[words.index("--etag") + 1] == proposal["etag"]
 
 
 async def test_the_editor_and_the_review_of_a_proposal_show_side_effects(registry, team):
