@@ -16,6 +16,7 @@ from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_A
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import encode_extra_services
+from rollbook_common.kubernetes.namespace_aliases import NamespaceAlias, format_pod_aliases
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_namespace import STARTED_IN, choose_pod_namespace
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, BUNDLE_KEY, MAX_BUNDLE_CHARS
@@ -90,7 +91,6 @@ _SIDECAR_DEFAULTS: Final = {
     "DRAIN_TIMEOUT": _format_duration(MAX_DRAIN_TIMEOUT),
     "LINGER": _format_duration(MAX_LINGER),
     "GRACE_PERIOD": _format_duration(DEFAULT_GRACE_PERIOD),
-    "HOME_NAMESPACE": DEFAULT_NAMESPACE,
     "NAMESPACE": DEFAULT_NAMESPACE,
     "GROUP": DEFAULT_GROUP,
     "WEIGHT": "1.0",
@@ -127,7 +127,9 @@ class InjectedSidecarSettings:
     metrics: bool = False
     configs: bool = True
     namespace_rules: NamespaceRules = NO_NAMESPACE_RULES
+    namespace_aliases: tuple[NamespaceAlias, ...] = ()
     replaced_servers: tuple[NacosServer, ...] = ()
+    keeps_dubbo_addresses: bool = False
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -356,7 +358,7 @@ def make_sidecar_environment(
         "LINGER": _format_duration(times.linger),
         "GRACE_PERIOD": _format_duration(times.grace),
         "SUBSCRIBE": ",".join(config.subscribe),
-        "HOME_NAMESPACE": config.namespace,
+        "NAMESPACE": config.namespace,
         "CLUSTER": config.cluster,
         "NACOS_CLIENT": "true" if config.nacos_clients else "",
         "CONFIGS_TAG": config.configs_tag,
@@ -374,7 +376,6 @@ def make_sidecar_environment(
             "SERVICE": config.service,
             "PORTS": ",".join(f"{p.name}={p.number}" if p.name else str(p.number) for p in config.ports),
             "EXTRA_SERVICES": encode_extra_services(config.extra_services),
-            "NAMESPACE": config.namespace,
             "GROUP": config.group,
             "WEIGHT": f"{config.weight!r}",
             "METADATA": json.dumps(metadata, sort_keys=True) if metadata else "",
@@ -394,8 +395,9 @@ def make_sidecar_environment(
         if "{node" in config.instance_id:
             env.append(_variable_from_field("NODE_NAME", "spec.nodeName"))
     texts = {name: text for name, text in texts.items() if text and text != _SIDECAR_DEFAULTS.get(name)}
-    if "SERVICE" not in texts:
-        # Nothing else records this pod's namespace, so an edit of its annotation would otherwise move it.
+    if "SERVICE" not in texts or "NAMESPACE" in texts:
+        # This variable records the namespace of a pod that has no service, so that an edit of its annotation
+        # cannot move it. A sidecar that is pinned to the previous release also needs it for lookups.
         texts["HOME_NAMESPACE"] = config.namespace
     # Escape "$" as "$$", because Kubernetes expands $(NAME) in environment variable values.
     env += [{"name": f"ROLLBOOK_{name}", "value": text.replace("$", "$$")} for name, text in texts.items()]
@@ -439,7 +441,15 @@ def _create_sidecar_patch(
         registry_hosts=startup_order.list_registry_hosts(settings.registry),
         sidecar_ports=(LOOKUP_PORT, HOOKS_PORT, xds_port),
     )
-    relay = nacos_relay.plan_relay(metadata, spec, config, present, redirection)
+    relay = nacos_relay.plan_relay(
+        metadata,
+        spec,
+        config,
+        present,
+        redirection,
+        namespace_aliases=format_pod_aliases(settings.namespace_aliases, kubernetes_namespace),
+        keeps_dubbo_address=settings.keeps_dubbo_addresses,
+    )
     patch += relay.patch
     warnings += relay.warnings
     if not config.nacos_clients.isdisjoint({"spring", "dubbo"}):
