@@ -175,6 +175,11 @@ def is_option_given(name: str) -> bool:
     return click.get_current_context().find_root().params[name] is not None
 
 
+def is_namespace_explicit() -> bool:
+    """Return whether the namespace comes from ``--namespace``, rather than a context or the environment."""
+    return server_choice.is_on_command_line(click.get_current_context(), "namespace")
+
+
 @contextlib.contextmanager
 def handle_interrupts(handler: Callable[[int, Any], Any]) -> Iterator[None]:
     """Temporarily replace the SIGINT handler.

@@ -274,6 +274,7 @@ def test_the_chart_value_in_a_denial_grants_access(cli, shop, helm):
     def read(pod):
         return shop.request(pod, f"{CONFIGS}?tenant=payments&group=DEFAULT_GROUP&dataId=limits.json")[0]
 
+    cli("namespace", "set", "payments")
     cli("config", "put", "limits.json", "-", "-n", "payments", input="[]")
     start_client(shop, "reader")
     assert read("reader") == 403

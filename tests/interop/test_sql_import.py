@@ -65,7 +65,7 @@ def load(mariadb, script):
 
 
 def read(script):
-    dump = SqlDump(io.BytesIO(script), "public")
+    dump = SqlDump(io.BytesIO(script))
     return {config.name: dump.read_text(config) for config in dump.configs}
 
 

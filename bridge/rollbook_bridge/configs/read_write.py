@@ -24,6 +24,7 @@ from rollbook.net.http_client import HttpClient, config_url_path, make_scope_que
 from rollbook.net.http_requests import choose_http_client
 from rollbook_bridge.configs.core.copy_rules import MAPPING_GROUP
 from rollbook_bridge.configs.core.versions_and_steps import CLOCK_MARGIN, Version
+from rollbook_common.api.namespace_titles import NEW_NAMESPACE_HEADER
 from rollbook_common.nacos_client.listings import RemoteServer
 lazy from rollbook_common.nacos_client.grpc_requests import RemoteConnection
 
@@ -97,7 +98,7 @@ class LocalConfigs:
     async def write(self, key: ConfigKey, version: Version | None, replaced: Version | None) -> Hashable:
         """Publish a version or delete a copy if ``replaced`` is still current, and return the new stamp."""
         http, path, query = await self._get_http(), config_url_path(key.data_id), make_scope_query(key)
-        headers = make_precondition(replaced.md5 if replaced else "")
+        headers = make_precondition(replaced.md5 if replaced else "") | {NEW_NAMESPACE_HEADER: "true"}
         if replaced:
             headers[IF_VERSION_HEADER] = str(replaced.number)
         if version is None:

@@ -24,7 +24,6 @@ import click
 from rollbook.errors import Problem
 from rollbook.model.config_responses import ConfigHistory, ConfigInfo
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, ConfigKey, compute_md5, guess_config_type
-from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.net.http_client import config_url_path, make_scope_query
 from rollbook_cli.configs.content import (
     change_after_question,
@@ -36,11 +35,12 @@ from rollbook_cli.configs.content import (
     write_config,
 )
 from rollbook_cli.configs.directories import DirectoryWriter, iter_directory_files, read_export_origins
+from rollbook_cli.configs.import_targets import choose_targets
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
 from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.connection.namespace_titles import describe_namespace, format_namespace
-from rollbook_cli.connection.write_target import check_write_target, find_unread_namespaces
+from rollbook_cli.connection.write_target import check_write_target, fetch_pod_access, find_unread_namespaces
 from rollbook_cli.output.formats import format_time, no_headers_option
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.api.responses import Namespaces
@@ -161,6 +161,14 @@ async def _warn_of_gray_releases(api: ApiClient, **filters: str) -> None:
 @api_command("import")
 @click.argument("source", type=click.Path(exists=True, path_type=Path))
 @click.option(
+    "--map-namespace",
+    "mappings",
+    multiple=True,
+    metavar="FROM=TO",
+    help="Import the namespace FROM into the namespace TO. FROM is an ID or a title in SOURCE, or public for "
+    "its default namespace. Can be repeated.",
+)
+@click.option(
     "--skip-existing", is_flag=True, help="Import only configurations that do not exist in the registry yet."
 )
 @click.option(
@@ -185,6 +193,7 @@ async def import_configs(
     api: ApiClient,
     source: Path,
     *,
+    mappings: tuple[str, ...],
     skip_existing: bool,
     if_changed: str,
     skip_unreadable: bool,
@@ -199,8 +208,9 @@ async def import_configs(
     app.yaml. Files in folders are read as GROUP/DATAID, and other files are imported into --group. If all
     files are in folders that are not named like groups, such as orders/orders.yaml, --group applies to them.
 
-    SOURCE can also be a MySQL script or dump of a Nacos database, optionally compressed with gzip. Its
-    default namespace is imported into --namespace, and its other namespaces keep their IDs.
+    SOURCE can also be a MySQL script or dump of a Nacos database, optionally compressed with gzip. If it
+    uses only the default namespace, it is imported into --namespace like any other source. Otherwise, its
+    namespaces keep their IDs unless you pass --map-namespace, and they must match --namespace if you pass it.
 
     Summarizes the changes, warns about syntax errors, and asks for confirmation. Exits with 1 if any file or
     metadata cannot be imported, unless an option asks to skip it.
@@ -218,7 +228,8 @@ async def import_configs(
     """
     with contextlib.ExitStack() as stack:
         with _report_file_errors(source):
-            archive = _open_archive(source, api.scope, stack)
+            archive = _open_archive(source, api.scope["group"], stack)
+            api = await choose_targets(api, archive, mappings)
             readable = _examine_files(archive, skip_unreadable=skip_unreadable)
         if not archive.configs and not archive.losses:
             _warn(f"{source} contains no configurations")
@@ -229,7 +240,7 @@ async def import_configs(
             _warn(warning)
         for name, reason in archive.losses + archive.documents:
             _warn(f"skipping {name}: {reason}")
-        if any(not item.config.namespace or item.config.namespace == DEFAULT_NAMESPACE for item in readable):
+        if readable and isinstance(archive, ConfigArchive):
             await check_write_target(api)
         planned = await _plan_imports(api, readable, skip_existing=skip_existing)
         if if_changed != "overwrite" and not skip_existing:
@@ -255,9 +266,7 @@ def _exit_after_import(archive: _Source, readable: list[_PlannedImport], empty_s
         )
 
 
-def _open_archive(source: Path, scope: dict[str, str], stack: contextlib.ExitStack) -> _Source:
-    group = scope["group"]
-
+def _open_archive(source: Path, group: str, stack: contextlib.ExitStack) -> _Source:
     def open_files(files: Iterable[SourceFile]) -> ConfigArchive:
         if is_option_given("group"):
             files = move_into_group(list(files), group)
@@ -278,10 +287,10 @@ def _open_archive(source: Path, scope: dict[str, str], stack: contextlib.ExitSta
         return open_files(iter_zip_files(file, ArchiveLimits()))
     if guess_config_type(source.name) != DEFAULT_CONFIG_TYPE:
         return open_files([SourceFile(source.name, source.stat().st_size, source.read_bytes)])
-    return _open_script(source, file, scope["namespace"])
+    return _open_script(source, file)
 
 
-def _open_script(source: Path, file: BinaryIO, namespace: str) -> SqlDump:
+def _open_script(source: Path, file: BinaryIO) -> SqlDump:
     file.seek(0)
     sample = file.read(SAMPLE_BYTES)
     # Some PostgreSQL dumps are also valid MySQL scripts, in which backslashes have a different meaning.
@@ -292,9 +301,9 @@ def _open_script(source: Path, file: BinaryIO, namespace: str) -> SqlDump:
             f"{source} is not a zip file, and SQL files require sqlglot.\n{format_install_hint('sql')}"
         )
     try:
-        return SqlDump(file, namespace)
+        return SqlDump(file)
     except Problem as problem:
-        if ".sql" in source.name.lower() or problem.field == "namespace":
+        if ".sql" in source.name.lower():
             raise
         reason = f"\nReading it as SQL failed: {problem.detail}" if is_sql_dump(sample) else ""
         raise click.ClickException(
@@ -459,10 +468,14 @@ async def _publish_all(
         _check_content(archive, item)
     await warn_of_all_kept_clients(api, {_locate(api, item.config) for item in planned})
     for name in await find_unread_namespaces(api, {_locate(api, item.config).namespace for item in planned}):
+        advice = f"To give pods access, add a kubernetesNamespaces rule such as KUBERNETES_NAMESPACE={name}/*"
+        if not isinstance(archive, ConfigArchive) and name in archive.namespaces:
+            title = archive.namespaces[name][0].strip().lower()
+            if title != name and (await fetch_pod_access(api, title)).is_preferred:
+                advice = f"Pods read namespace {title}. To import into it, add --map-namespace {name}={title}"
         _warn(
             f"no running pod appears to use namespace {name}, so applications may start without these "
-            "configurations. To give pods access, add a kubernetesNamespaces rule such as "
-            f"KUBERNETES_NAMESPACE={name}/*"
+            f"configurations. {advice}"
         )
     question = "Apply these changes?"
     if isinstance(archive, ConfigArchive) and not yes:

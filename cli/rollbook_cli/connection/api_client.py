@@ -22,6 +22,7 @@ from rollbook.model.identifiers import format_url_host
 from rollbook.net.http_client import HttpClient, HttpRequest, HttpResponse
 from rollbook.net.registry_address import DEFAULT_HTTP_PORT, make_authorization_header
 from rollbook_cli.connection.connection_errors import CHECK_PORT, LOG_IN, explain_connection_error
+from rollbook_common.api.namespace_titles import NEW_NAMESPACE_HEADER
 
 LONG_POLL_SECONDS = 30
 
@@ -192,6 +193,10 @@ class ApiClient(HttpClient):
         port = f":{parts.port}" if parts.port else ""
         name = parts.hostname if parts.scheme == "https" else None
         return ApiClient(f"{parts.scheme}://{format_url_host(host)}{port}", self._http, server_hostname=name)
+
+    def allow_new_namespaces(self) -> None:
+        """Turn off the registry's check for misspelled namespaces, because the command has made its own."""
+        self._headers[NEW_NAMESPACE_HEADER] = "true"
 
     def for_dry_run(self) -> ApiClient:
         """Return a client whose writes are validated but not applied. Decode their responses as ``Raw``."""

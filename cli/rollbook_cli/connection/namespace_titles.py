@@ -3,7 +3,8 @@
 Nacos generates UUIDs as namespace IDs, so people know those namespaces only by their titles. Even so, a
 ``--namespace`` value that is a valid ID is never resolved as a title. Otherwise, giving a namespace a title
 would redirect the writes of any script that uses the same word as an ID. If the value matches a title and no
-namespace has that ID yet, the command fails and suggests the right ID.
+namespace has that ID yet, the command fails and suggests the right ID, unless pods read the namespace with
+that ID rather than the one with that title.
 """
 
 import asyncio
@@ -17,6 +18,7 @@ import click
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, NAMESPACE_REGEX
 from rollbook_cli.connection.api_client import ApiClient
+from rollbook_cli.connection.write_target import fetch_pod_access
 from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.api.responses import Namespaces
 from rollbook_common.program.tables import make_visible
@@ -71,6 +73,10 @@ async def reject_titles(api: ApiClient, names: Iterable[str], *, accepts_prefix:
     titles = await fetch_titles(api) if unknown else {}
     for name in sorted(unknown):
         if found := find_intended_namespaces(name, titles):
+            if (await fetch_pod_access(api, name.lower())).is_preferred:
+                if name == name.lower():
+                    continue
+                raise click.UsageError(f"pods do not read namespace {name}. Use {name.lower()} instead.")
             other = f"{ID_PREFIX}{name}" if accepts_prefix else f"`rollbook namespaces set {ID_PREFIX}{name}`"
             short = f" or {TITLE_PREFIX}{titles[found[0]]}" if accepts_prefix and len(found) == 1 else ""
             raise click.UsageError(

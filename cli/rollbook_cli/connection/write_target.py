@@ -5,7 +5,7 @@ pods, so these checks always pass there.
 """
 
 import contextlib
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote
 
@@ -22,8 +22,12 @@ MAX_SEARCHED_SERVICES: Final = 5
 
 
 async def check_write_target(api: ApiClient, *services: str) -> None:
-    """Stop a write to the default namespace if the user chose none, and probably meant another one."""
-    if api.has_chosen_namespace or (access := await _fetch_pod_access(api, DEFAULT_NAMESPACE)) == "absent":
+    """Stop a write to the selected namespace if the user probably meant another one."""
+    if api.has_chosen_namespace:
+        await check_namespaces_known(api, [api.scope["namespace"]])
+        return
+    access = (await fetch_pod_access(api, DEFAULT_NAMESPACE)).pods
+    if access == "absent":
         return
     names = [name for name in dict.fromkeys(services) if name][:MAX_SEARCHED_SERVICES]
     if access == "allowed":
@@ -46,15 +50,16 @@ async def check_write_target(api: ApiClient, *services: str) -> None:
     )
 
 
-async def check_record_targets(api: ApiClient, records: Collection[object]) -> None:
-    """Apply `check_write_target` to the records of manifests that name no namespace."""
-    if records:
-        await check_write_target(api, *(getattr(record, "service", "") for record in records))
+async def check_namespaces_known(api: ApiClient, namespaces: Iterable[str]) -> None:
+    """Stop a write to namespaces that neither Kubernetes, a rule, nor a record knows."""
+    accesses = [await fetch_pod_access(api, name) for name in sorted({*namespaces} - {DEFAULT_NAMESPACE})]
+    if rejections := [access.rejection for access in accesses if access.rejection]:
+        raise click.ClickException("nothing was changed, because " + "\nIn addition, ".join(rejections))
 
 
 async def find_unread_namespaces(api: ApiClient, namespaces: Iterable[str]) -> list[str]:
     """Return the namespaces that no rule names, and in which no pod is known to run."""
-    access = {name: await _fetch_pod_access(api, name) for name in sorted(namespaces)}
+    access = {name: (await fetch_pod_access(api, name)).pods for name in sorted(namespaces)}
     used = await _list_used_namespaces(api) if "same_name" in access.values() else []
     # The instances in `public` usually belong to clients outside the cluster, so they are no sign of pods.
     used = [name for name in used if name != DEFAULT_NAMESPACE]
@@ -65,11 +70,12 @@ async def find_unread_namespaces(api: ApiClient, namespaces: Iterable[str]) -> l
     ]
 
 
-async def _fetch_pod_access(api: ApiClient, namespace: str) -> str:
+async def fetch_pod_access(api: ApiClient, namespace: str) -> PodAccess:
     # A sidecar has no such route. Any other error is reported by the command itself.
     with contextlib.suppress(click.ClickException):
-        return (await api.fetch_json(f"/namespaces/{namespace}/pod-access", PodAccess, scoped=False)).pods
-    return "absent"
+        path = f"/namespaces/{quote(namespace, safe='')}/pod-access"
+        return await api.fetch_json(path, PodAccess, scoped=False)
+    return PodAccess(pods="absent")
 
 
 async def _list_used_namespaces(api: ApiClient) -> list[str]:

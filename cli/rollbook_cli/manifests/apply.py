@@ -11,7 +11,7 @@ from rollbook_cli.configs.diff import format_text_diff
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.namespace_titles import reject_titles
-from rollbook_cli.connection.write_target import check_record_targets
+from rollbook_cli.connection.write_target import check_namespaces_known, check_write_target
 from rollbook_cli.manifests.changes import Change, plan_changes, validate_changes, write_changes
 from rollbook_cli.manifests.file_loading import read_manifests
 from rollbook_cli.manifests.override_effects import check_override_effects
@@ -22,12 +22,13 @@ from rollbook_cli.manifests.schema import (
     GrayRelease,
     Namespace,
     Record,
+    get_affected_namespace,
     make_spec,
     record_id,
 )
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.yaml_output import format_yaml
-from rollbook_cli.subcommand_base import api_command
+from rollbook_cli.subcommand_base import api_command, is_namespace_explicit
 from rollbook_common.configs.formats import select_format
 from rollbook_common.program.progress import track_progress
 from rollbook_common.program.wording import format_count
@@ -63,6 +64,9 @@ async def apply_manifests(
     Only records that differ from the registry are written. Use `rollbook export` to generate manifests, and
     `rollbook diff -f` to preview the changes.
 
+    A manifest that names no namespace uses the selected one. If you pass --namespace, a manifest that names
+    another namespace is an error.
+
     All records are validated first. If the registry rejects any of them, the command exits with 1 without
     making changes. If the command is interrupted, run it again to apply the remaining changes.
 
@@ -74,10 +78,7 @@ async def apply_manifests(
         raise click.UsageError("no manifests specified; pass a file or directory with -f PATH")
     if prune is not None:
         check_prune_options(prune, **api.scope)
-    wanted, places, unplaced = read_manifests(files, **api.scope)
-    await check_record_targets(api, unplaced)
-    declared = {record.name for record in wanted.values() if isinstance(record, Namespace)}
-    await reject_titles(api, {getattr(record, "namespace", "") for record in wanted.values()} - declared)
+    wanted, places = await read_manifests_to_write(api, files)
     prune_set = PruneSet(api, prune, wanted) if prune is not None else None
     if prune_set is not None:
         await prune_set.load()
@@ -85,7 +86,9 @@ async def apply_manifests(
     writes = [change for change in changes if change.new is not None]
     deletions = [change for change in changes if change.new is None]
     if prune_set is not None and (deletions := await skip_foreign_records(prune_set, deletions)):
-        await prune_set.check_can_prune([change.identity for change in deletions])
+        await prune_set.check_can_prune(
+            [change.identity for change in deletions], is_explicit=is_namespace_explicit()
+        )
     _warn_of_syntax_errors(writes, wanted)
     await validate_changes(api, [*writes, *deletions], places, prints_plan=dry_run)
     if dry_run:
@@ -104,6 +107,22 @@ async def apply_manifests(
     await warn_of_all_kept_clients(api, {ConfigKey(c.namespace, c.group, c.data_id) for c in configs})
     if not await check_override_effects(api, wanted.values()):
         raise click.exceptions.Exit(exit_codes.FAILURE)
+
+
+async def read_manifests_to_write(
+    api: ApiClient, files: Sequence[str]
+) -> tuple[dict[str, Record], dict[str, str]]:
+    """Return the records and their positions, after checking that their namespaces are intended."""
+    records, places, unplaced = read_manifests(files, **api.scope, is_explicit=is_namespace_explicit())
+    if unplaced and not api.has_chosen_namespace:
+        await check_write_target(api, *(getattr(record, "service", "") for record in unplaced))
+    declared = {record.name for record in records.values() if isinstance(record, Namespace)}
+    undeclared = set(filter(None, map(get_affected_namespace, records.values()))) - declared
+    await reject_titles(api, undeclared)
+    await check_namespaces_known(api, undeclared)
+    if declared:
+        api.allow_new_namespaces()  # They do not exist yet when the records are validated.
+    return records, places
 
 
 def _warn_of_syntax_errors(writes: Sequence[Change], wanted: dict[str, Record]) -> None:
@@ -129,7 +148,7 @@ async def print_differences(api: ApiClient, files: Sequence[str]) -> bool:
 
     They also differ if `check_override_effects` reports an error.
     """
-    wanted = read_manifests(files, **api.scope).records
+    wanted = read_manifests(files, **api.scope, is_explicit=is_namespace_explicit()).records
     changes = await plan_changes(api, wanted, frozenset())
     for change in changes:
         records = (change.present and change.present.record, change.new)

@@ -3,10 +3,8 @@
 import click
 
 from rollbook_cli.connection.api_client import ApiClient
-from rollbook_cli.connection.write_target import check_record_targets
-from rollbook_cli.manifests.apply import files_option
+from rollbook_cli.manifests.apply import files_option, read_manifests_to_write
 from rollbook_cli.manifests.changes import plan_changes, validate_changes, write_changes
-from rollbook_cli.manifests.file_loading import read_manifests
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.wording import format_count
 
@@ -33,8 +31,7 @@ async def delete_manifests(
             "pass each manifest file or directory with -f PATH. To delete by name, use `rollbook deregister` "
             "or a command such as `rollbook config delete`."
         )
-    records, places, unplaced = read_manifests(files, **api.scope)
-    await check_record_targets(api, unplaced)
+    records, places = await read_manifests_to_write(api, files)
     deletions = await plan_changes(api, {}, frozenset(records))
     await validate_changes(api, deletions, places, prints_plan=dry_run, verb="delete")
     if not dry_run:

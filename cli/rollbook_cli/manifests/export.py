@@ -94,7 +94,7 @@ async def export_manifests(
         gaps.append(
             f"configurations may be missing: you do not have permission to read everything in {where}"
         )
-    print_manifests(records, output)
+    print_manifests(records, output, names_namespaces=all_namespaces)
     for gap in gaps:
         click.echo(f"Warning: {gap}", err=True)
     if gaps and all_namespaces and has_configs:
@@ -138,9 +138,12 @@ def _find_invalid(records: list[Record]) -> Iterator[str]:
             yield f"`rollbook apply` will reject {record_id(record)}: {problem.detail}"
 
 
-def print_manifests(records: list[Record], output: str) -> None:
+def print_manifests(records: list[Record], output: str, *, names_namespaces: bool = True) -> None:
     taken: dict[str, int] = {}
-    manifests = [make_manifest(record, make_resource_name(record, taken)) for record in records]
+    manifests = [
+        make_manifest(record, make_resource_name(record, taken), names_namespace=names_namespaces)
+        for record in records
+    ]
     # Write bytes, so that the output is UTF-8 whatever the locale.
     if output == JSON:
         whole = {"apiVersion": "v1", "kind": "List", "items": manifests}

@@ -18,7 +18,15 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_cli.manifests.documents import Document, DocumentError, parse_json
-from rollbook_cli.manifests.schema import Configuration, GrayRelease, Record, ServicePolicy, record_id
+from rollbook_cli.manifests.schema import (
+    Configuration,
+    GrayRelease,
+    Namespace,
+    Record,
+    ServicePolicy,
+    get_affected_namespace,
+    record_id,
+)
 from rollbook_cli.manifests.validation import parse_manifest
 from rollbook_cli.services.unknown_strategy_warning import describe_unknown_strategy
 from rollbook_common.files.text_encoding import convert_to_utf8, decode_text
@@ -52,8 +60,13 @@ class ManifestError(click.ClickException):
         super().__init__(make_visible(message))
 
 
-def read_manifests(paths: Sequence[str], *, namespace: str, group: str) -> Manifests:
-    """Read manifests from files and directories, and warn about strategy names that may be misspelled."""
+def read_manifests(
+    paths: Sequence[str], *, namespace: str, group: str, is_explicit: bool = False
+) -> Manifests:
+    """Read manifests from files and directories, and warn about strategy names that may be misspelled.
+
+    ``namespace`` is the default. If it ``is_explicit``, a manifest that names another namespace is an error.
+    """
     records: dict[str, Record] = {}
     places: dict[str, str] = {}
     unplaced: list[Record] = []
@@ -62,6 +75,8 @@ def read_manifests(paths: Sequence[str], *, namespace: str, group: str) -> Manif
         for document in documents:
             try:
                 record = parse_manifest(document.value, namespace=namespace, group=group)
+                if is_explicit:
+                    _check_namespace_matches(record, namespace)
                 if isinstance(record, Configuration | GrayRelease):
                     record = msgspec.structs.replace(record, text=_read_content(record, path.parent), file="")
             except Problem as problem:
@@ -83,6 +98,19 @@ def read_manifests(paths: Sequence[str], *, namespace: str, group: str) -> Manif
             f"no manifests found in {', '.join(paths)} (supported file extensions: {', '.join(SUFFIXES)})"
         )
     return Manifests(records, places, unplaced)
+
+
+def _check_namespace_matches(record: Record, namespace: str) -> None:
+    named = get_affected_namespace(record)
+    if named in {None, namespace}:
+        return
+    field = "metadata.name" if isinstance(record, Namespace) else "spec.namespace"
+    raise Problem(
+        "bad_value",
+        f"{field} is {named!r}, which does not match --namespace {namespace}. To use {namespace}, change "
+        f"{field} in the manifests. To use the namespaces that they name, omit --namespace",
+        field=field,
+    )
 
 
 def read_documents(path: Path) -> list[Document]:

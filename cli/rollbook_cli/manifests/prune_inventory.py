@@ -100,8 +100,18 @@ class PruneSet:
     def _stored(self) -> frozenset[str]:
         return frozenset[str]().union(*(part.identities for part in self._parts.values()))
 
-    async def check_can_prune(self, identities: Collection[str]) -> None:
-        """Raise an error if the records to prune might belong to another set or environment."""
+    async def check_can_prune(self, identities: Collection[str], *, is_explicit: bool) -> None:
+        """Raise an error if the records to prune might belong to another set or environment.
+
+        If the namespace ``is_explicit``, only its own records can be pruned.
+        """
+        others = {place[0] for place in map(_get_place, identities) if place} - {self._namespace}
+        if is_explicit and others:
+            raise click.ClickException(
+                f"refusing to prune records of the set {self._name} from namespace {min(others)}, which does "
+                f"not match --namespace {self._namespace}. To keep them, use another --prune name. To prune "
+                f"them, omit --namespace and set ROLLBOOK_HOME_NAMESPACE={self._namespace}"
+            )
         before, after = (_get_namespaces(each) | {self._namespace} for each in (self._previous, self._wanted))
         emptied, added = _get_namespaces(identities) - after, after - before
         if emptied and added:

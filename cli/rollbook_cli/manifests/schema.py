@@ -293,11 +293,23 @@ def record_id(record: Record) -> str:
     return f"{type(record).__name__}/{record.identity}"
 
 
-def make_manifest(record: Record, name: str) -> dict[str, Any]:
-    """Convert a record to a manifest, omitting fields that have their default value."""
+def get_affected_namespace(record: Record) -> str | None:
+    """Return the namespace that a record belongs to or defines. A role has none."""
+    if isinstance(record, Role):
+        return None
+    return record.name if isinstance(record, Namespace) else record.namespace
+
+
+def make_manifest(record: Record, name: str, *, names_namespace: bool = False) -> dict[str, Any]:
+    """Convert a record to a manifest, omitting fields that have their default value.
+
+    With ``names_namespace``, even the default namespace is included, so that no context can replace it.
+    """
     spec = make_spec(record)
     if isinstance(record, NAMED_KINDS):
         name = spec.pop("name")
+    elif names_namespace:
+        spec = {"namespace": record.namespace, **spec}
     return {
         "apiVersion": API_VERSION,
         "kind": type(record).__name__,

@@ -1,8 +1,12 @@
 """Recognizes the title of a namespace that someone has typed in place of its ID."""
 
 from collections.abc import Mapping
+from typing import Final
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
+
+NEW_NAMESPACE_HEADER: Final = "X-Rollbook-New-Namespace"
+"""Lets a write create a namespace that neither Kubernetes, a rule, nor a record knows."""
 
 
 def find_intended_namespaces(name: str, titles: Mapping[str, str]) -> list[str]:

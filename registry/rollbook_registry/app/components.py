@@ -9,6 +9,7 @@ import msgspec
 from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.known_namespaces import KnownNamespaces
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.api.nacos.client_problems import find_client_problems
 from rollbook_registry.api.nacos.context import NacosContext
@@ -102,21 +103,24 @@ class RegistryComponents:
         )
         self.record_service.listeners.append(self.service_access.apply_changes)
         self.service_access.change_listeners.append(self.registry.subscriptions.recheck_access)
-        is_data_dir_temporary = is_on_empty_dir(settings.data_dir)
-        self.api = ApiContext(
-            registry=self.registry,
-            settings=settings,
-            metrics=ApiMetrics(metrics),
-            service_access=self.service_access,
-            availability=self.availability,
-            has_temporary_records=is_data_dir_temporary and not settings.etcd_endpoints,
-        )
         self.configs = ConfigCenter(
             settings,
             self.record_service,
             clock=time.monotonic,
             wall=time.time,
             metrics=metrics,
+        )
+        is_data_dir_temporary = is_on_empty_dir(settings.data_dir)
+        self.api = ApiContext(
+            registry=self.registry,
+            settings=settings,
+            metrics=ApiMetrics(metrics),
+            service_access=self.service_access,
+            known_namespaces=KnownNamespaces(
+                settings, self.registry.catalog, self.configs, self.service_access
+            ),
+            availability=self.availability,
+            has_temporary_records=is_data_dir_temporary and not settings.etcd_endpoints,
         )
         self.usage = ServiceUsage(self.registry, self.configs)
         self.instance_checks = InstanceChecks(self.registry)

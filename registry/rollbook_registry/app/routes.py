@@ -119,6 +119,7 @@ def add_console(
             registry=parts.registry,
             settings=parts.settings,
             metrics=parts.api.metrics,
+            known_namespaces=parts.api.known_namespaces,
             service_access=parts.service_access,
             dashboard_links=parts.settings.dashboard_links,
             replication=replication,

@@ -140,6 +140,7 @@ class RegistryServer(RegistryComponents):
         authenticator = await self._stack.enter_async_context(
             open_authenticator(settings, settings.data_dir, self.logins, self._kube_api)
         )
+        self.api.known_namespaces.kube_api = authenticator.kube_api if authenticator else None
         self._stack.enter_context(lock_directory(settings.data_dir))
         saved = await self.snapshots.load_state()
         self._stack.push_async_callback(self.snapshots.close)

@@ -1,7 +1,7 @@
 """A minimal Kubernetes API client.
 
-The registry only verifies tokens and pod addresses, which does not justify a dependency on the ``kubernetes``
-package. That package alone needs more memory than a registry with 10,000 instances.
+The registry only verifies tokens, pod addresses, and namespaces, which does not justify a dependency on the
+``kubernetes`` package. That package alone needs more memory than a registry with 10,000 instances.
 """
 
 import json

@@ -7,6 +7,7 @@ from typing import Final
 from rollbook.errors import Problem
 from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.auth.logins import LoginService
+lazy from rollbook_registry.auth.api_server_client import ApiServerClient
 lazy from rollbook_registry.auth.pod_addresses import PodAddressLookup
 lazy from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator
 
@@ -27,7 +28,9 @@ class Authenticator:
         logins: LoginService,
         accounts: ServiceAccountAuthenticator | None = None,
         pod_addresses: PodAddressLookup | None = None,
+        kube_api: ApiServerClient | None = None,
     ) -> None:
+        self.kube_api = kube_api
         self.pod_addresses = pod_addresses
         self._logins = logins
         self._accounts = accounts

@@ -53,7 +53,7 @@ async def open_authenticator(
         )
         pod_addresses = PodAddressLookup(api)
         try:
-            yield Authenticator(logins, accounts, pod_addresses)
+            yield Authenticator(logins, accounts, pod_addresses, api)
         finally:
             pod_addresses.close()
             await accounts.close()

@@ -41,7 +41,7 @@ from rollbook_registry.console.framework.rendering import (
     SECURITY_HEADERS,
     SWITCHER,
     Renderer,
-    reject_namespace_title,
+    reject_unintended_title,
 )
 from rollbook_registry.console.framework.sessions_and_csrf import (
     ACCESS_PATH,
@@ -191,7 +191,7 @@ class Console:
         )
         try:
             for field in ("namespace", "from_namespace"):
-                reject_namespace_title(asked.get_text(field), field)
+                await reject_unintended_title(asked, asked.get_text(field), field)
             if "service" in path:
                 self._access.check_access(viewer, parse_service_path(asked), READ)
             return await page.handler(asked)

@@ -106,7 +106,9 @@ async def _run_cli(source: ImportSource, port: int, namespace: str) -> bool:
     inherited = {
         name: text for name, text in os.environ.items() if name.startswith(("PYTHON", "LANG", "LC_"))
     }
-    options = [f"--at=127.0.0.1:{port}", f"--namespace={namespace}", "--skip-existing", "--skip-unreadable"]
+    options = [f"--at=127.0.0.1:{port}", "--skip-existing", "--skip-unreadable"]
+    if namespace != DEFAULT_NAMESPACE:
+        options.append(f"--map-namespace={DEFAULT_NAMESPACE}={namespace}")
     options.append(f"--empty-status={_EMPTY_STATUS}")
     if source.path.is_dir():
         # Each subfolder normally becomes a group, but some projects have one subfolder for each service. If

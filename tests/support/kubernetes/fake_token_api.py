@@ -1,4 +1,4 @@
-"""Issues service account tokens and fakes the Kubernetes discovery, JWKS, TokenReview, and pod endpoints."""
+"""Issues service account tokens and fakes the Kubernetes discovery, JWKS, TokenReview, and core endpoints."""
 
 import asyncio
 import json
@@ -59,6 +59,8 @@ class ApiServer:
         """The result of TokenReview for each token."""
         self.pods: dict[str, dict] = {}
         """The pods by ``namespace/name``."""
+        self.namespaces: set[str] | None = None
+        """The names of the Kubernetes namespaces, or ``None`` if reading them is forbidden."""
         self.pod_reads = 0
         self.reads = 0
         self.reviewed: list[dict] = []
@@ -68,6 +70,7 @@ class ApiServer:
                 web.get("/.well-known/openid-configuration", self._discovery),
                 web.get("/openid/v1/jwks", self._jwks),
                 web.get("/api/v1/namespaces/{namespace}/pods/{name}", self._pod),
+                web.get("/api/v1/namespaces/{name}", self._namespace),
                 web.post("/apis/authentication.k8s.io/v1/tokenreviews", self._review),
             ]
         )
@@ -94,6 +97,13 @@ class ApiServer:
             await asyncio.Event().wait()
         pod = self.pods.get("{namespace}/{name}".format_map(request.match_info))
         return web.json_response(pod or {"reason": "NotFound", "message": "no"}, status=200 if pod else 404)
+
+    async def _namespace(self, request):
+        if self.namespaces is None:
+            return web.json_response({"reason": "Forbidden", "message": "no"}, status=403)
+        if request.match_info["name"] not in self.namespaces:
+            return web.json_response({"reason": "NotFound", "message": "no"}, status=404)
+        return web.json_response({"metadata": {"name": request.match_info["name"]}})
 
     async def _review(self, request):
         body = await request.json()

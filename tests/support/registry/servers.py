@@ -11,6 +11,7 @@ from rollbook import protocol
 from rollbook.client import Client
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations.route_types import collect_routes
+from rollbook_registry.api.known_namespaces import KnownNamespaces
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
@@ -45,11 +46,13 @@ def remove_routes(monkeypatch, api_class):
 def make_api_context(registry):
     """Return the API context for a registry core that has `RegistrySettings` but no server."""
     settings = registry.settings
+    access = ServiceAccess(settings, lambda: None, serves_nacos_http=settings.serves_nacos_http)
     return ApiContext(
         registry=registry,
         settings=settings,
         metrics=ApiMetrics(MetricsRegistry()),
-        service_access=ServiceAccess(settings, lambda: None, serves_nacos_http=settings.serves_nacos_http),
+        service_access=access,
+        known_namespaces=KnownNamespaces(settings, registry.catalog, None, access),
     )
 
 

@@ -91,6 +91,7 @@ async def test_reading_a_split_needs_no_namespace(install, cli):
 @pytest.mark.parametrize("namespace", ["Dev_1", "unused", "public"])
 async def test_an_import_that_no_pod_would_read_asks_first(install, cli, namespace):
     await install(OWN)
+    await cli("namespace", "set", "Dev_1")
     await cli("register", "database", "127.0.0.1:2", "-n", "public")
     command = ("config", "import", "app.yaml", "-n", namespace)
     # The input is empty in a script that has no terminal.

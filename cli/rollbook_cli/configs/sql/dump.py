@@ -44,13 +44,13 @@ _LEFT_BEHIND: Final = {
 
 
 class SqlDump:
-    """The counterpart of `ConfigArchive` for a script. Its default namespace is imported into ``namespace``.
+    """The counterpart of `ConfigArchive` for a script.
 
     Attributes:
         namespaces: The title and the description of each namespace.
     """
 
-    def __init__(self, file: BinaryIO, namespace: str) -> None:
+    def __init__(self, file: BinaryIO) -> None:
         script = _run_script(file)
         rows = _choose_database(script)
         self.losses: list[Loss] = []
@@ -73,14 +73,6 @@ class SqlDump:
         for row in rows.get("config_tags_relation", ()):
             tags.setdefault(_identify(row), {})[_text(row, "tag_name")] = None
         served = self._find_served(rows["config_info"])
-        used = {key[0] for key in served}
-        if namespace != DEFAULT_NAMESPACE and (namespace in used or DEFAULT_NAMESPACE not in used):
-            raise Problem(
-                "bad_value",
-                "omit --namespace: the namespaces in a SQL file keep their IDs, and this option only moves "
-                "the default namespace to an ID that the file does not use",
-                field="namespace",
-            )
         self._contents: dict[ArchivedConfig, bytes] = {}
         for (source, group, data_id), row in served.items():
             type_ = _text(row, "type").lower().replace("yml", "yaml")
@@ -91,7 +83,7 @@ class SqlDump:
                 type_ if type_ in CONFIG_TYPES else guess_config_type(data_id),
                 tags=tuple(filter(None, tags.get(_identify(row), ()))),
                 is_type_inferred=type_ not in CONFIG_TYPES,
-                namespace=namespace if source == DEFAULT_NAMESPACE else source,
+                namespace=source,
                 **details,
             )
             try:
@@ -103,6 +95,21 @@ class SqlDump:
 
     def read_text(self, config: ArchivedConfig) -> bytes:
         return self._contents[config]
+
+    def move_namespaces(self, targets: dict[str, str]) -> None:
+        """Move namespaces to other IDs. Their titles are dropped, because they describe the old names."""
+        moved: dict[tuple[str, str, str], ArchivedConfig] = {}
+        for config in self.configs:
+            key = targets.get(config.namespace, config.namespace), config.group, config.data_id
+            if key in moved:
+                reason = f"{moved[key].name} and {config.name} would both be imported into namespace {key[0]}"
+                raise Problem("bad_value", reason)
+            moved[key] = config
+        self._contents = {
+            each._replace(namespace=key[0]): self._contents[each] for key, each in moved.items()
+        }
+        self.configs = list(self._contents)
+        self.namespaces = {id_: each for id_, each in self.namespaces.items() if targets.get(id_, id_) == id_}
 
     def _find_served(self, rows: list[Row]) -> dict[tuple[str, str, str], Row]:
         served: dict[tuple[str, str, str], Row] = {}

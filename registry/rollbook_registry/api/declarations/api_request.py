@@ -10,9 +10,10 @@ from aiohttp import web
 
 from rollbook.errors import Problem, problem_from_validation
 from rollbook.model.limits import MAX_BODY_BYTES, MAX_DESCRIPTION_LENGTH, METADATA_LIMIT, request_too_large
+from rollbook_common.api.namespace_titles import NEW_NAMESPACE_HEADER
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.auth.audit import can_see_authors
-from rollbook_registry.auth.core.identity import ClientIdentity
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 _FIELD_LIMITS: Final = {
@@ -61,6 +62,15 @@ class ApiRequest(abc.ABC):
             return can_see_authors(await self.authenticate())
         except Problem:
             return False
+
+    async def check_namespace_known(self, namespace: str, identity: ClientIdentity) -> None:
+        """Reject an authorized write to a misspelled namespace, unless it mirrors another system."""
+        known = self.context.known_namespaces
+        is_exempt = identity.role in {Role.OPERATOR, Role.BRIDGE} or NEW_NAMESPACE_HEADER in self.headers
+        if known.kube_api is None or is_exempt:
+            return
+        if problem := await known.find_problem(namespace, identity):
+            raise problem
 
     async def read_limited(self, limit: int, rule: str) -> bytes:
         """Read the body like `read_body`. If it is too large, cite the size limit ``rule`` in the error."""

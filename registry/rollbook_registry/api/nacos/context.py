@@ -94,6 +94,7 @@ class NacosContext(ApiContext):
             settings=api.settings,
             metrics=api.metrics,
             service_access=api.service_access,
+            known_namespaces=api.known_namespaces,
             availability=api.availability,
             record_writer=record_writer,
             configs=configs,

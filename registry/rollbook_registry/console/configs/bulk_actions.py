@@ -21,7 +21,7 @@ from rollbook_registry.console.configs.pages import CONFIGS_PATH, ConfigPages, f
 from rollbook_registry.console.framework.action_form import Action, ActionPages, compute_version
 from rollbook_registry.console.framework.api_calls import ApiCall
 from rollbook_registry.console.framework.page_types import Page, PageRequest
-from rollbook_registry.console.framework.rendering import format_config_key, reject_namespace_title
+from rollbook_registry.console.framework.rendering import format_config_key, reject_unintended_title
 from rollbook_registry.console.text.translation import format_quantity, gettext
 
 MAX_NAMES: Final = 10
@@ -94,7 +94,7 @@ class ConfigSelection:
     async def show_copy(self, request: PageRequest) -> web.Response:
         """Preview the result of copying the selected configurations to another namespace."""
         configs = await find_selected(self._center, request)
-        reject_namespace_title(request.get_text("to"), "to")
+        await reject_unintended_title(request, request.get_text("to"), "to")
         namespace = check_namespace(request.get_text("to"))
         if len({(key.group, key.data_id) for key in (config.key.config for config in configs)}) < len(
             configs

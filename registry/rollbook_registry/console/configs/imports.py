@@ -32,6 +32,7 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
     read_upload,
     split_into_batches,
 )
+from rollbook_registry.api.serving.middleware import CONTEXT_KEY
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import VersionKey
@@ -44,7 +45,7 @@ from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import (
     format_namespace,
     make_query_url,
-    reject_namespace_title,
+    reject_unintended_title,
 )
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
 from rollbook_registry.console.text.translation import format_quantity, gettext
@@ -196,7 +197,7 @@ class ConfigImport:
             namespace = texts.get("namespace", "").strip() or DEFAULT_NAMESPACE
             data = files.get("file") or _decode_embedded(files.get(_EMBEDDED_FIELD, b""))
             try:
-                reject_namespace_title(namespace, "namespace")
+                await reject_unintended_title(request, namespace, "namespace")
                 check_namespace(namespace)
                 return await self._import_file(request, namespace, data, texts)
             except Problem as problem:
@@ -228,6 +229,11 @@ class ConfigImport:
         texts: dict[str, str],
         notes: Sequence[Phrase] = (),
     ) -> web.Response:
+        known = request.http.app[CONTEXT_KEY].known_namespaces
+        if known.is_visible(namespace, request.viewer) and (
+            unknown := await known.find_problem(namespace, request.viewer)
+        ):
+            raise unknown
         archive = await open_archive(data, group=DEFAULT_GROUP)
         if not archive.configs and not archive.losses:
             raise Problem("bad_value", Phrase("the zip file contains no configurations"), field="file")

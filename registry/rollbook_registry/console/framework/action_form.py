@@ -29,7 +29,7 @@ from rollbook_registry.console.framework.allowed_actions import find_refusal
 from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
 from rollbook_registry.console.framework.forms import MAX_FIELDS, FormField, FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page, PageRequest
-from rollbook_registry.console.framework.rendering import Renderer, reject_namespace_title
+from rollbook_registry.console.framework.rendering import Renderer, reject_unintended_title
 from rollbook_registry.console.framework.sessions_and_csrf import (
     FORM_TOKEN_FIELD,
     BrowserSessions,
@@ -141,7 +141,7 @@ class ActionPages:
             if (edited := _add_or_remove_row(action, values)) is not None:
                 return await self._render(request, action, edited)
             try:
-                reject_namespace_title(values.get_text("namespace"), "namespace")
+                await reject_unintended_title(request, values.get_text("namespace"), "namespace")
                 if values.get_text(STEP_FIELD) == PREVIEW_STEP:
                     action.make_call(values.restore_unedited(action.fields))
                     return await self._render(request, action, values)

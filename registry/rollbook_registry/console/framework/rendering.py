@@ -27,10 +27,12 @@ from rollbook_common.api.failures import POD_PROBLEMS
 from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.api.store_failures import get_store_advice
 from rollbook_common.api.timeline import SUSPECT_SECONDS
+from rollbook_registry.api.serving.middleware import CONTEXT_KEY
 from rollbook_registry.auth.core.grant_evaluation import describe_grant_source
 from rollbook_registry.auth.core.identity import ClientIdentity, format_author
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
 from rollbook_registry.console.framework.namespace_switcher import NamespaceSwitcher
+from rollbook_registry.console.framework.page_types import PageRequest
 from rollbook_registry.console.text.api_codes import translate_code
 from rollbook_registry.console.text.translation import (
     LANGUAGE,
@@ -221,6 +223,15 @@ def reject_namespace_title(name: str, field: str) -> None:
             ids=", ".join(found),
         )
         raise Problem("bad_value", detail, field=field)
+
+
+async def reject_unintended_title(request: PageRequest, name: str, field: str) -> None:
+    """Like `reject_namespace_title`, but accept the name if pods read the namespace with that ID."""
+    try:
+        reject_namespace_title(name, field)
+    except Problem:
+        if not await request.http.app[CONTEXT_KEY].known_namespaces.is_preferred(name, request.viewer):
+            raise
 
 
 def format_namespace(namespace: str) -> str:

@@ -24,7 +24,7 @@ INSERT = "INSERT INTO config_info (data_id, group_id, tenant_id, content) VALUES
 
 
 def read(script):
-    return dump.SqlDump(io.BytesIO(script.encode(errors="surrogateescape")), "public")
+    return dump.SqlDump(io.BytesIO(script.encode(errors="surrogateescape")))
 
 
 @pytest.fixture
@@ -57,9 +57,8 @@ async def test_an_import_includes_namespaces_and_metadata_but_no_users(run, regi
 
 
 @pytest.mark.slow
-async def test_the_namespace_option_moves_only_the_default_namespace(run, registry):
-    assert "omit --namespace" in await run("-y", "-n", "dev", status=1)
-    await run("-y", "-n", "shop")
+async def test_a_mapping_moves_only_the_namespace_that_it_names(run, registry):
+    await run("-y", "--map-namespace", "public=shop")
     assert await registry.text("/configs/app?group=G&namespace=shop") == "a: 1"
     assert await registry.text("/configs/cipher-db?group=G&namespace=dev") == "abc"
 
@@ -138,7 +137,7 @@ def test_rows_that_cannot_be_served_are_losses():
 def test_a_script_cannot_run_for_long(monkeypatch):
     monkeypatch.setattr(dump, "BASE_SECONDS", 0)
     with pytest.raises(Problem, match="needs more than"):
-        dump.SqlDump(io.BytesIO(gzip.compress(b";" * 10**6)), "public")
+        dump.SqlDump(io.BytesIO(gzip.compress(b";" * 10**6)))
 
 
 @pytest.mark.slow
@@ -150,7 +149,7 @@ def test_history_is_not_kept_in_memory(tmp_path, mebibytes):
         file.write(b";")
         tracemalloc.start()
         try:
-            assert len(dump.SqlDump(file, "public").configs) == 2
+            assert len(dump.SqlDump(file).configs) == 2
             assert tracemalloc.get_traced_memory()[1] < 10 * 2**20
         finally:
             tracemalloc.stop()

@@ -325,6 +325,7 @@ async def authorize_author(
         permissions.check_can_bridge(identity, "import configurations as read-only copies")
     elif source:
         permissions.check_is_operator(identity, f"send {SOURCE_HEADER}")
+    await request.check_namespace_known(key.namespace, identity)
     author = Author.from_identity(identity, request.client_ip, source)
     return author._replace(
         is_write_only=not center.access.can_read(identity, key),

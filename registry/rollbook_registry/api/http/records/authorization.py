@@ -33,6 +33,7 @@ class RecordAuthorizer:
         if is_operator_request(request):
             permissions.check_is_administrator(identity, action)  # such a write can replace anyone's record
         self._access.check_can_write_record(identity, key, action, owner)
+        await request.check_namespace_known(key.namespace, identity)
 
     def check_namespace_rules(self, request: ApiRequest, key: ServiceKey) -> None:
         """Apply the same namespace rules to a custom resource as to pods in its Kubernetes namespace."""

@@ -21,7 +21,7 @@ from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.readable_namespaces import find_readable_namespaces
 from rollbook_registry.api.serving.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors, present_record
-from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, ClientIdentity
 from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.naming.model.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
@@ -44,6 +44,15 @@ class NamespaceBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     max_services: _Quota | None = None
     max_instances: _Quota | None = None
     made_by: str = ""
+
+
+async def _identify_reader(request: ApiRequest) -> ClientIdentity:
+    try:
+        return await request.authenticate()
+    except Problem:
+        # Where reads require credentials, the middleware has already checked them. Elsewhere, an expired
+        # token must not hide what anonymous clients can see.
+        return ANONYMOUS_CLIENT
 
 
 class NamespacesApi:
@@ -77,12 +86,7 @@ class NamespacesApi:
 
         A namespace that contains only configurations is listed if the caller can read at least one of them.
         """
-        try:
-            identity = await request.authenticate()
-        except Problem:
-            # Where reads require credentials, the middleware has already checked them. Elsewhere, an expired
-            # token must not hide what anonymous clients can see.
-            identity = ANONYMOUS_CLIENT
+        identity = await _identify_reader(request)
         self._record_service.check_records_known()
         can_read = await prepare_filter(
             self._service_access.make_filter(identity), self._registry.catalog.services
@@ -105,12 +109,18 @@ class NamespacesApi:
         "Which pods can use the namespace.",
         is_record=False,
     )
-    async def describe_pod_access(self, _: ApiRequest, values: ParameterValues) -> web.Response:
+    async def describe_pod_access(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Report whether the namespace rules let pods use a namespace, which does not need to exist."""
-        rules = self._settings.namespace_rules
-        if not rules.rules and not self._settings.has_service_accounts:
+        known, name = request.context.known_namespaces, values[parameters.NAMESPACE_IN_PATH]
+        if not known.is_on_kubernetes:
             return make_json_response(PodAccess(pods="absent"))
-        return make_json_response(PodAccess(pods=rules.find_pod_access(values[parameters.NAMESPACE_IN_PATH])))
+        access = PodAccess(pods=self._settings.namespace_rules.find_pod_access(name))
+        identity = await _identify_reader(request)
+        if known.is_visible(name, identity):
+            problem = await known.find_problem(name, identity)
+            access.rejection = problem.detail if problem else ""
+            access.is_preferred = await known.is_preferred(name, identity)
+        return make_json_response(access)
 
     @write_route(
         "PUT",

@@ -128,6 +128,7 @@ class ConfigTransferHandlers:
         self._center = context.configs
         self._catalog = context.registry.catalog
         self._services = context.service_access
+        self._known_namespaces = context.known_namespaces
         self._search = search
         self._exporter = ConfigExporter()
         self._imports = RequestQueue("imports", max_running=1)
@@ -296,7 +297,8 @@ class ConfigTransferHandlers:
         is_writable = center.access.make_namespace_filter(request.identity, WRITE)
         records = catalog.durable_records.namespaces
         titles = {id_: record.title for id_, record in records.items() if id_ in readable or is_writable(id_)}
-        if found := find_intended_namespaces(name, titles):
+        found = find_intended_namespaces(name, titles)
+        if found and not await self._known_namespaces.is_preferred(name, request.identity):
             ids = " or ".join(found)
             raise Problem("bad_value", f"{name} is the title of a namespace, not its ID. Use {ids} instead")
 

@@ -1,0 +1,158 @@
+"""Recognizes misspelled namespaces on Kubernetes, where no pod would ever see a write to one."""
+
+import asyncio
+import difflib
+import re
+import time
+from typing import Final
+
+import aiohttp
+import structlog
+
+from rollbook.errors import Problem
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook.phrases import Phrase
+from rollbook_common.api.namespace_titles import find_intended_namespaces
+from rollbook_common.kubernetes.namespace_registration_rules import KUBERNETES_NAMESPACE_REGEX
+from rollbook_common.program.pacing import paced
+from rollbook_registry.api.settings import ApiSettings
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
+from rollbook_registry.auth.core.role_records import READ
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.configs.config_center import ConfigCenter
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.reports.namespaces import find_namespaces
+lazy from rollbook_registry.auth.api_server_client import ApiServerClient, ApiServerError
+
+log = structlog.get_logger("rollbook.api")
+
+LOOKUP_TIMEOUT: Final = 2.0
+RETRY_DELAY: Final = 5.0
+"""Seconds without lookups after a failure, so that a batch does not wait once for each of its writes."""
+
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+class KnownNamespaces:
+    """Decides whether anything refers to a namespace. Missing information never causes a rejection.
+
+    Attributes:
+        kube_api: The client for the API server, which the registry has only with ``--auth kubernetes``.
+    """
+
+    def __init__(
+        self, settings: ApiSettings, catalog: Catalog, configs: ConfigCenter, services: ServiceAccess
+    ) -> None:
+        self.is_on_kubernetes = bool(settings.namespace_rules.rules) or settings.has_service_accounts
+        self.kube_api: ApiServerClient | None = None
+        self._rules = settings.namespace_rules
+        self._catalog = catalog
+        self._configs = configs
+        self._services = services
+        self._lookup_lock = asyncio.Lock()
+        self._retry_at = 0.0
+
+    async def find_problem(self, name: str, client: ClientIdentity) -> Problem | None:
+        """Return the error for a write to a namespace, or ``None`` if the namespace may be intended."""
+        if not self.is_on_kubernetes or await self._is_known(name, client):
+            return None
+        # Another replica may have just created the namespace.
+        is_current = await self._configs.confirm_current()
+        existing = find_namespaces(self._catalog, self._configs.catalog.counts)
+        if name in existing or not is_current:
+            return None
+        # The deletion of a namespace's last configuration can still be undone.
+        async for key in paced(self._configs.catalog.list_keys()):
+            if key.namespace == name:
+                return None
+
+        existing |= {
+            rule.namespace for rule in self._rules.rules if self._rules.names_namespace(rule.namespace)
+        }
+        if name != name.lower() and await self._exists_in_kubernetes(name.lower(), client):
+            existing.add(name.lower())
+        visible = {each.lower(): each for each in existing if self.is_visible(each, client)}
+        # The CLI would read these names as an option or a title.
+        needs_prefix = name.startswith("-") or self._find_titled(name)
+        detail = Phrase(
+            "namespace %(name)s does not exist in Kubernetes, and no rule or record names it. To create it, "
+            "an administrator can run `%(command)s`",
+            name=name,
+            command=f"rollbook namespace set {'id:' if needs_prefix else ''}{name}",
+        )
+        if similar := difflib.get_close_matches(name.lower(), visible, n=1):
+            detail = Phrase("%(detail)s. Did you mean %(name)s?", detail=detail, name=visible[similar[0]])
+        return Problem("bad_value", detail, field="namespace")
+
+    async def is_preferred(self, name: str, client: ClientIdentity) -> bool:
+        """Return whether pods read this namespace, and none of the namespaces whose title is ``name``."""
+        if not self.is_on_kubernetes or not await self._is_read_by_pods(name, client):
+            return False
+        return not any([await self._is_read_by_pods(each, client) for each in self._find_titled(name)])
+
+    def is_visible(self, name: str, client: ClientIdentity) -> bool:
+        """Return whether a client is allowed to learn that a namespace exists."""
+        return not self._services.is_enforced or any(
+            access.make_namespace_filter(client, READ)(name)
+            for access in (self._services, self._configs.access)
+        )
+
+    async def _is_known(self, name: str, client: ClientIdentity) -> bool:
+        if (
+            name == DEFAULT_NAMESPACE
+            or name in self._configs.catalog.counts
+            or self._rules.names_namespace(name)
+        ):
+            return True
+        if (
+            name in self._catalog.durable_records.namespaces
+            or self._catalog.services.namespace_usage(name).services
+        ):
+            return True
+        # A team cannot create a namespace, but its role shows that an administrator intended this one.
+        grants = (*self._services.list_grants(client), *self._configs.access.list_grants(client))
+        if any(grant.namespace == name for grant, _ in grants):
+            return True
+        return await self._exists_in_kubernetes(name, client) is not False
+
+    async def _is_read_by_pods(self, name: str, client: ClientIdentity) -> bool:
+        access = self._rules.find_pod_access(name)
+        if access == "denied":
+            return False
+        has_instances = self._catalog.services.namespace_usage(name).instances > 0
+        if self._rules.names_namespace(name) or (access == "allowed" and has_instances):
+            return True
+        exists = await self._exists_in_kubernetes(name, client)
+        # Nacos generates UUIDs as IDs, whereas people choose the names of Kubernetes namespaces.
+        return not _UUID.fullmatch(name) if exists is None else exists
+
+    def _find_titled(self, name: str) -> list[str]:
+        records = self._catalog.durable_records.namespaces
+        return find_intended_namespaces(
+            name, {id_: each.title for id_, each in records.items() if id_ != name}
+        )
+
+    async def _exists_in_kubernetes(self, name: str, client: ClientIdentity) -> bool | None:
+        """Return whether a Kubernetes namespace exists, or ``None`` if that cannot be determined."""
+        if not KUBERNETES_NAMESPACE_REGEX.fullmatch(name):
+            return False
+        if self.kube_api is None or client.role is Role.ANONYMOUS:
+            return None
+        # Send one request at a time, so that clients cannot flood the API server.
+        async with self._lookup_lock:
+            if time.monotonic() < self._retry_at:
+                return None
+            try:
+                async with asyncio.timeout(LOOKUP_TIMEOUT):
+                    await self.kube_api.get(f"/api/v1/namespaces/{name}")
+            except (ApiServerError, aiohttp.ClientError, OSError, ValueError) as error:
+                if str(error).startswith("404 NotFound"):
+                    return False
+                self._retry_at = time.monotonic() + RETRY_DELAY
+                log.warning(
+                    "namespace_lookup_failed",
+                    detail=str(error) or type(error).__name__,
+                    effect="writes to misspelled namespaces are accepted",
+                )
+                return None
+        return True
