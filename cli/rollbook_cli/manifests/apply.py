@@ -22,7 +22,7 @@ from rollbook_cli.manifests.schema import (
     GrayRelease,
     Namespace,
     Record,
-    get_affected_namespace,
+    get_namespace,
     make_spec,
     record_id,
 )
@@ -117,7 +117,7 @@ async def read_manifests_to_write(
     if unplaced and not api.has_chosen_namespace:
         await check_write_target(api, *(getattr(record, "service", "") for record in unplaced))
     declared = {record.name for record in records.values() if isinstance(record, Namespace)}
-    undeclared = set(filter(None, map(get_affected_namespace, records.values()))) - declared
+    undeclared = set(filter(None, map(get_namespace, records.values()))) - declared
     await reject_titles(api, undeclared)
     await check_namespaces_known(api, undeclared)
     if declared:

@@ -21,10 +21,9 @@ from rollbook_cli.manifests.documents import Document, DocumentError, parse_json
 from rollbook_cli.manifests.schema import (
     Configuration,
     GrayRelease,
-    Namespace,
     Record,
     ServicePolicy,
-    get_affected_namespace,
+    get_namespace,
     record_id,
 )
 from rollbook_cli.manifests.validation import parse_manifest
@@ -101,16 +100,14 @@ def read_manifests(
 
 
 def _check_namespace_matches(record: Record, namespace: str) -> None:
-    named = get_affected_namespace(record)
-    if named in {None, namespace}:
-        return
-    field = "metadata.name" if isinstance(record, Namespace) else "spec.namespace"
-    raise Problem(
-        "bad_value",
-        f"{field} is {named!r}, which does not match --namespace {namespace}. To use {namespace}, change "
-        f"{field} in the manifests. To use the namespaces that they name, omit --namespace",
-        field=field,
-    )
+    named = get_namespace(record)
+    if named not in {None, namespace}:
+        raise Problem(
+            "bad_value",
+            f"spec.namespace is {named!r}, which does not match --namespace {namespace}. To use {namespace}, "
+            "remove that field from the manifests. To use the namespaces that they name, omit --namespace",
+            field="spec.namespace",
+        )
 
 
 def read_documents(path: Path) -> list[Document]:

@@ -105,7 +105,7 @@ class PruneSet:
 
         If the namespace ``is_explicit``, only its own records can be pruned.
         """
-        others = {place[0] for place in map(_get_place, identities) if place} - {self._namespace}
+        others = _get_namespaces(identities) - {self._namespace}
         if is_explicit and others:
             raise click.ClickException(
                 f"refusing to prune records of the set {self._name} from namespace {min(others)}, which does "

@@ -43,6 +43,7 @@ from rollbook_cli.manifests.schema import (
     ServiceGrantSpec,
     ServicePolicy,
     SubsetSpec,
+    get_namespace,
     make_settings,
     make_spec,
 )
@@ -151,11 +152,7 @@ async def fetch_records(
     if kind is GrayRelease:
         return await _fetch_gray_releases(api, filters, identities)
     found = [each async for each in _FETCHERS[kind](api)]
-    return [each for each in found if namespace is None or _get_namespace(each.record) in {None, namespace}]
-
-
-def _get_namespace(record: Record) -> str | None:
-    return getattr(record, "namespace", None)
+    return [each for each in found if namespace is None or get_namespace(each.record) in {None, namespace}]
 
 
 async def _fetch_instances(api: ApiClient) -> AsyncIterator[StoredRecord]:

@@ -293,11 +293,9 @@ def record_id(record: Record) -> str:
     return f"{type(record).__name__}/{record.identity}"
 
 
-def get_affected_namespace(record: Record) -> str | None:
-    """Return the namespace that a record belongs to or defines. A role has none."""
-    if isinstance(record, Role):
-        return None
-    return record.name if isinstance(record, Namespace) else record.namespace
+def get_namespace(record: Record) -> str | None:
+    """Return the namespace that contains a record. As in Kubernetes, a Namespace is not inside one."""
+    return getattr(record, "namespace", None)
 
 
 def make_manifest(record: Record, name: str, *, names_namespace: bool = False) -> dict[str, Any]:

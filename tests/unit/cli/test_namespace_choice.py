@@ -103,12 +103,6 @@ async def test_an_export_cannot_override_the_namespace_option(run, plain, option
     await run("apply -n prod -f edited")
 
 
-async def test_the_namespace_option_protects_the_quotas_of_other_namespaces(run, plain):
-    write("quota", HEAD + "kind: Namespace\nmetadata: {name: prod}\nspec: {maxServices: 1}")
-    assert "metadata.name is 'prod'" in (await run("apply -n staging -f quota", status=1)).stderr
-    await run("apply -n prod -f quota")
-
-
 @pytest.mark.parametrize("selection", ["context", "environment"])
 async def test_a_selected_namespace_does_not_move_a_full_export(run, plain, monkeypatch, selection):
     for namespace in ("public", "staging"):
