@@ -15,6 +15,7 @@ from rollbook.phrases import Phrase
 from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.kubernetes.namespace_registration_rules import KUBERNETES_NAMESPACE_REGEX
 from rollbook_common.program.pacing import paced
+from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.api.settings import ApiSettings
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import READ
@@ -72,13 +73,13 @@ class KnownNamespaces:
         if name != name.lower() and await self._exists_in_kubernetes(name.lower(), client):
             existing.add(name.lower())
         visible = {each.lower(): each for each in existing if self.is_visible(each, client)}
-        # The CLI would read these names as an option or a title.
-        needs_prefix = name.startswith("-") or self._find_titled(name)
+        # The CLI rejects a title unless it has this prefix.
+        argument = f"id:{name}" if self._find_titled(name) else name
         detail = Phrase(
             "namespace %(name)s does not exist in Kubernetes, and no rule or record names it. To create it, "
             "an administrator can run `%(command)s`",
             name=name,
-            command=f"rollbook namespace set {'id:' if needs_prefix else ''}{name}",
+            command=format_command(t"rollbook namespace set {argument}"),
         )
         if similar := difflib.get_close_matches(name.lower(), visible, n=1):
             detail = Phrase("%(detail)s. Did you mean %(name)s?", detail=detail, name=visible[similar[0]])
