@@ -86,6 +86,8 @@ class CommandWithValues(CommandWithGlobalOptions):
 class GroupWithGlobalOptions(_TakesGlobalOptions, CommandGroup):
     """A command group that accepts the global options, and its subgroups' names in singular or plural."""
 
+    input_alternatives = ("proposal",)
+
     def main(self, *args: Any, **kwargs: Any) -> Any:
         with sanitize_output():
             return super().main(*args, **kwargs)

@@ -144,17 +144,17 @@ def test_the_lenient_policy_admits_the_pod_and_the_operator_reports_it(
     with webhook_down(release):
         stage.apply(make_pod(CONFIGS, "bypassed"), make_pod(REGISTER, "registered"))
     assert "It was unavailable" in wait_for_event(stage, "NoConfigurations", "bypassed")
-    stage.apply(make_pod(CONFIGS | {"rollbook.io/configs-containers": "ap"}, "misspelled"))
-    assert "no such container" in wait_for_event(stage, "NoConfigurations", "misspelled")
+    stage.apply(make_pod(CONFIGS | {"rollbook.io/configs-containers": "app,absent"}, "incomplete"))
+    assert "no such container" in wait_for_event(stage, "NoConfigurations", "incomplete")
     wait_for_gauge(release, 2)
     release("delete", "pods", "-l", "app.kubernetes.io/component=operator")
-    kubectl("delete", "pod/misspelled", namespace=namespace)
+    kubectl("delete", "pod/incomplete", namespace=namespace)
     wait_for_gauge(release, 1)
 
     helm("rollback", "rollbook", "--namespace", RELEASE_NAMESPACE, "--wait")
     # The restored entry has no CA bundle at first, which must not affect pods that receive a sidecar.
     assert rejection(kubectl, namespace, make_pod(CONFIGS)) == ""
-    invalid = make_pod(CONFIGS | {"rollbook.io/weight": "heavy"})
-    wait_until(lambda: not rejection(kubectl, namespace, invalid), what="the CA is set", every=1)
+    windows = make_pod(CONFIGS, nodeSelector={"kubernetes.io/os": "windows"})
+    wait_until(lambda: not rejection(kubectl, namespace, windows), what="the CA is set", every=1)
     with webhook_down(release):
         assert STRICT_ENTRY in rejection(kubectl, namespace, make_pod(CONFIGS))

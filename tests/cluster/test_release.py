@@ -106,7 +106,10 @@ async def exercise_operator(kube, namespace):
     gate = {"readinessGates": [{"conditionType": "rollbook.io/registered"}]}
     wrong = {"rollbook.io/weight": "heavy"}
     for name, more, spec in (("good", {}, gate), ("bad", wrong, {})):
-        await kube.request("POST", pods, body=make_pod(name, more, nodeName=node, **spec))
+        await kube.request("POST", pods, body=make_pod(name, nodeName=node, **spec))
+        if more:  # The webhook would reject a new pod with this annotation.
+            edit = {"metadata": {"annotations": more}}
+            await kube.request("PATCH", f"{pods}/{name}", body=edit, content_type=STRATEGIC_MERGE_PATCH)
         ready = [{"type": kind, "status": "True"} for kind in ("ContainersReady", "Ready")]
         status = {
             "phase": "Running",
@@ -430,6 +433,13 @@ async def test_webhook_injects_a_valid_sidecar_into_selected_pods_only(webhook_p
     assert sidecar["resources"]["limits"]["cpu"] == "1"
     assert made["spec"]["readinessGates"] == [{"conditionType": "rollbook.io/registered"}]
     assert made["metadata"]["labels"]["rollbook.io/managed"] == "true"
+
+    for typo, meant in (("rollbook.io/wieght", "rollbook.io/weight"), ("rolbook.io/xds", "rollbook.io/xds")):
+        misspelled = make_pod("misspelled", {typo: "true"})
+        if meant == "rollbook.io/xds":  # The misspelled prefix alone must reach the webhook.
+            misspelled["metadata"]["annotations"] = {typo: "true"}
+        with pytest.raises(KubeError, match=f"did you mean {meant}"):
+            await kube.request("POST", pods, body=misspelled)
 
     before = await reviews()
     plain = make_pod("plain")

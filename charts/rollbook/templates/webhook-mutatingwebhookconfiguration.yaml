@@ -12,16 +12,12 @@ webhooks:
     {{- include "rollbook.webhookEntry" . }}
     # A webhook outage must not block registration. The operator registers pods that start without a sidecar.
     failurePolicy: Ignore
-    # Call the webhook only for pods that request a sidecar.
+    # Call the webhook only for pods with an annotation whose prefix is Rollbook's, or may be a typo for it.
     matchConditions:
       - name: annotated
         expression: >-
           has(object.metadata.annotations) &&
-          ('rollbook.io/configs' in object.metadata.annotations ||
-          'rollbook.io/xds' in object.metadata.annotations ||
-          'rollbook.io/nacos-client' in object.metadata.annotations ||
-          ['rollbook.io/register', 'rollbook.io/inject'].exists(key,
-          key in object.metadata.annotations && object.metadata.annotations[key] == 'true'))
+          object.metadata.annotations.exists(key, key.matches('(?i)^[^/]*(rol.?.?b|l.?book|roll.?ook)'))
           {{- /* `kubectl debug --copy-to` keeps the sidecar, but drops the annotation that holds its CAs. */}}
           {{- if include "rollbook.tlsAuthority" . }}
           || object.spec.?initContainers.orValue([]).exists(container, container.name == 'rollbook-sidecar')

@@ -65,7 +65,7 @@ def _interrupt_on_termination() -> Iterator[None]:
 
 @api_command("rollout", writes=True)
 @data_id_argument
-@click.argument("file", type=click.Path(), required=False)
+@click.argument("file", type=click.Path(), default=STANDARD_INPUT)
 @click.option(
     "--steps",
     default="5%,25%,100%",
@@ -115,7 +115,7 @@ def _interrupt_on_termination() -> Iterator[None]:
 async def roll_out_config(
     api: ApiClient,
     data_id: str,
-    file: str | None,
+    file: str,
     *,
     steps: tuple[float, ...],
     pause: float,
@@ -139,7 +139,7 @@ async def roll_out_config(
     Ctrl-C or SIGTERM, the release stays at its last step, and the same command resumes it.
     """
     if proposal:
-        if file is not None:
+        if file != STANDARD_INPUT:
             raise click.UsageError("FILE cannot be combined with --proposal")
         etag = await review_proposal(api, data_id, etag, "Roll out")
         pending = await api.fetch_json(proposal_url_path(data_id), Proposal)
@@ -151,7 +151,7 @@ async def roll_out_config(
     elif etag is not None:
         raise click.UsageError("--etag requires --proposal")
     else:
-        text = read_text_argument(STANDARD_INPUT if file is None else file)
+        text = read_text_argument(file)
     options = RolloutOptions(steps, pause, timeout, require_evidence or "", force=force, new_pods=new_pods)
     release = RolloutRelease(api, data_id, text, options, etag=etag, note=note)
     with _interrupt_on_termination():

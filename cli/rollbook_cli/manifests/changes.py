@@ -25,6 +25,7 @@ from rollbook_cli.manifests.schema import (
     KINDS,
     Configuration,
     ExternalInstance,
+    InstanceOverride,
     Namespace,
     Record,
     ServicePolicy,
@@ -55,6 +56,16 @@ class Change(NamedTuple):
         if self.present is not None and self.new is not None:
             for line in describe_field_changes(self.present.record, self.new):
                 click.echo(f"  {line}")
+        # Someone may have used a command to hold back traffic, without the manifests' author knowing.
+        hold = _describe_hold(self.present.record if self.present else None)
+        if hold and not _describe_hold(self.new):
+            click.echo(f"Note: this change removes {hold} from {self.identity}", err=True)
+
+
+def _describe_hold(record: Record | None) -> str:
+    if isinstance(record, ServicePolicy) and record.balancing is not None and record.balancing.split:
+        return "the traffic split"
+    return "the offline state" if isinstance(record, InstanceOverride) and record.enabled is False else ""
 
 
 async def validate_changes(

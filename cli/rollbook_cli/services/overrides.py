@@ -16,7 +16,7 @@ from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path
 from rollbook_cli.completion import INSTANCE_NAME, SERVICE_NAME
 from rollbook_cli.connection.api_client import ApiClient, RefusedError
-from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_if_changed
+from rollbook_cli.connection.conditional_writes import fetch_for_update, require_unchanged, retry_if_changed
 from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles
 from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.output.formats import output_option, print_result, select_fields
@@ -38,7 +38,7 @@ from rollbook_cli.services.traffic_warnings import (
     warn_of_remaining_overrides,
 )
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
-from rollbook_common.api.responses import ExplainedInstance, OverrideShown
+from rollbook_common.api.responses import ExplainedInstance, OverrideListed, OverrideShown
 from rollbook_common.program.tables import format_table
 
 _UNREGISTERED_HINT: Final = (
@@ -137,7 +137,7 @@ async def enable_instance(api: ApiClient, service: str, more: tuple[str, ...], *
         return
     which = _get_only_instance(more)
     present = await find_present_keys(api, service, which)
-    keys = present or await _find_overridden_keys(api, service, which)
+    keys = present or list(await _find_overrides(api, service, which))
     if not keys:
         raise click.ClickException(
             f"{await describe_missing_instance(api, service, which)} {_UNREGISTERED_HINT}"
@@ -266,39 +266,34 @@ async def set_override(
     help="Delete only the override stored under this exact key. Without this option, the instance's "
     "current key selects all of its overrides, and IP:PORT:CLUSTER can also match IP:PORT:CLUSTER:POD_UID.",
 )
-async def delete_override(api: ApiClient, service: str, which: str, *, exact: bool) -> None:
+@click.option("--online", is_flag=True, help="Also bring the instance back online if it is offline.")
+async def delete_override(api: ApiClient, service: str, which: str, *, exact: bool, online: bool) -> None:
     """Delete an override and restore the registered values.
 
-    INSTANCE is a pod name, pod UID, address, instance ID or instance key.
+    INSTANCE is a pod name, pod UID, address, instance ID or instance key. An instance that is offline
+    stays offline unless you pass --online.
 
     If the instance has several overrides, the command deletes all of them. To delete only one, pass --exact
     and the key that `rollbook override get` shows. If you pass a key that the instance no longer uses, the
     command deletes only that key's override.
     """
-    stored = await _find_overridden_keys(api, service, which)
+    stored = list(await _find_overrides(api, service, which))
     present = await find_present_keys(api, service, which)
     if exact or which in present or which in stored:
         stored = [key for key in stored if key == which]
         present = [key for key in present if key == which and not exact]
 
-    async def delete(key: str) -> None:
-        path = f"{instance_url_path(service, key)}/override"
-        headers: dict[str, str] = {}
-        if key in present:
-            # The ETag of the instance's current key covers the overrides under all of the port's keys. Send
-            # it, so that the registry deletes all of them in one request.
-            _, headers = await fetch_for_update(api, path, OverrideShown)
-        await api.send_json("DELETE", path, type(None), headers=headers)
-
     deleted = []
     for key in dict.fromkeys([*present, *stored]):
+        delete = partial(_delete_key, api, service, key, is_current=key in present, online=online)
         try:
-            await retry_if_changed(f"the override of instance {key}", partial(delete, key))
+            result = await retry_if_changed(f"the override of instance {key}", delete)
         except RefusedError as error:
             if error.code != "not_found":
                 raise
-        else:
-            click.echo(f"Override deleted for instance {key} of service {service}")
+            continue
+        if result:
+            click.echo(result)
             deleted.append(key)
     if not deleted:
         await print_hints(api, service)
@@ -311,6 +306,34 @@ async def delete_override(api: ApiClient, service: str, which: str, *, exact: bo
     await warn_of_remaining_overrides(api, service, deleted, only_offline=False)
 
 
+async def _delete_key(api: ApiClient, service: str, key: str, *, is_current: bool, online: bool) -> str:
+    """Delete an override, and describe the result. Return an empty string if there is no override."""
+    path = f"{instance_url_path(service, key)}/override"
+    found: OverrideShown | OverrideListed | None
+    if is_current:
+        # The ETag of the instance's current key covers the overrides under all of the port's keys. Send
+        # it, so that the registry changes all of them in one request.
+        found, unchanged = await fetch_for_update(api, path, OverrideShown)
+    else:
+        found = (await _find_overrides(api, service, key)).get(key)
+        unchanged = require_unchanged(found.etag if found else None)
+    if found is None:
+        return ""
+    if online or found.override.enabled is not False:
+        await api.send_json("DELETE", path, type(None), headers=unchanged)
+        return f"Override deleted for instance {key} of service {service}"
+    if found.override.weight is not None or found.override.metadata:
+        kept = Override(enabled=False, reason=found.override.reason)
+        await api.send_json("PUT", path, OverrideShown, kept, headers=unchanged)
+    command = format_follow_up(
+        t"rollbook override delete {service} {key}", exact=not is_current, online=True, **api.scope
+    )
+    return (
+        f"Instance {key} of service {service} has its registered weight and metadata, but stays offline. "
+        f"To bring it back, run `{command}`."
+    )
+
+
 @click.group("override", cls=GroupWithGlobalOptions, commands=[get_overrides, set_override, delete_override])
 def override_commands() -> None:
     """Override an instance's weight, metadata or enabled state."""
@@ -318,7 +341,7 @@ def override_commands() -> None:
 
 async def _describe_effect(api: ApiClient, service: str, key: str) -> str:
     """Return a note for the output if an override does not apply to any registered instance."""
-    unmatched = await _find_overridden_keys(api, service, key, {"present": "false"})
+    unmatched = await _find_overrides(api, service, key, {"present": "false"})
     return f" (no registered instance matches this key yet; {KEY_ADVICE})" if key in unmatched else ""
 
 
@@ -350,13 +373,13 @@ async def _reject_bare_pod_address(api: ApiClient, service: str, key: str) -> No
         )
 
 
-async def _find_overridden_keys(
+async def _find_overrides(
     api: ApiClient, service: str, which: str, filters: dict[str, str] | None = None
-) -> list[str]:
-    """Return the keys of the overrides that match ``which``, even if their instances are not registered."""
+) -> dict[str, OverrideListed]:
+    """Return the overrides that match ``which`` by key, even if their instances are not registered."""
     scope = (api.scope["namespace"], api.scope["group"], service)
-    return [
-        each.key
+    return {
+        each.key: each
         for each in await fetch_overrides(api, filters)
         if (each.namespace, each.group, each.service) == scope and f"{each.key}:".startswith(f"{which}:")
-    ]
+    }

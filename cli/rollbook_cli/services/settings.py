@@ -12,12 +12,13 @@ import msgspec
 
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.proxy_settings import ProxySettings
-from rollbook.model.records import AllSettings, ServiceSettings, SettingsListed
+from rollbook.model.records import AllSettings, ServiceSettings, SettingsListed, replace_split
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_if_changed
 from rollbook_cli.output import exit_codes
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.services.metadata_and_check_options import (
     change_check,
@@ -117,7 +118,7 @@ def _format_settings(listed: SettingsListed) -> tuple[str, ...]:
 )
 @metadata_option("Service-level metadata.")
 @check_options
-@click.option("--replace", is_flag=True, help="Reset all settings that you omit to their defaults.")
+@click.option("--replace", is_flag=True, help="Reset all settings that you omit, except the traffic split.")
 async def set_settings(
     api: ApiClient,
     service: str,
@@ -137,9 +138,9 @@ async def set_settings(
     Settings that you omit keep their current values unless you pass --replace. Changes are pushed to callers
     immediately. The --check options set the default health check for the service's persistent instances.
     """
-    path = f"{service_url_path(service)}/settings"
 
-    def apply_options(present: ServiceSettings) -> ServiceSettings:
+    def apply_options(stored: ServiceSettings) -> ServiceSettings:
+        present = _keep_only_split(stored) if replace else stored
         balancing = Balancing(strategy=strategy, prefer_zone=prefer_zone, slow_start=slow_start)
         balancing = balancing.over(present.balancing or Balancing())
         present_proxy = present.proxy or ProxySettings()
@@ -161,16 +162,25 @@ async def set_settings(
             )
         return changed
 
-    if replace:
-        await api.send_json("PUT", path, ServiceSettings, apply_options(ServiceSettings()))
-    else:
-        await update_settings(api, service, apply_options)
+    settings = await update_settings(api, service, apply_options)
     if warning := describe_unknown_strategy(strategy):
         click.echo(f"Warning: {warning}", err=True)
     if (strategy, prefer_zone, slow_start) != (None, None, None):
         click.echo(f"Note: {BALANCING_SCOPE}", err=True)
     click.echo(f"Settings updated for service {service}")
+    if replace:
+        _report_kept_split(api, service, settings)
     await print_hints(api, service)
+
+
+def _keep_only_split(settings: ServiceSettings) -> ServiceSettings:
+    return replace_split(ServiceSettings(), (settings.balancing or Balancing()).split or ())
+
+
+def _report_kept_split(api: ApiClient, service: str, settings: ServiceSettings) -> None:
+    if settings.balancing is not None and settings.balancing.split:
+        command = format_follow_up(t"rollbook split {service}", clear=True, **api.scope)
+        click.echo(f"The traffic split was kept. To end it, run `{command}`.")
 
 
 async def fetch_settings(api: ApiClient, path: str) -> ServiceSettings:
@@ -202,10 +212,27 @@ async def update_settings(
 @api_command("delete", writes=True)
 @click.argument("service", type=SERVICE_NAME)
 async def delete_settings(api: ApiClient, service: str) -> None:
-    """Delete a service's settings and restore the defaults."""
+    """Delete a service's settings and restore the defaults.
+
+    A traffic split is kept. To end it, run `rollbook split SERVICE --clear`.
+    """
+    path = f"{service_url_path(service)}/settings"
+
+    async def read_and_delete() -> ServiceSettings:
+        stored, unchanged = await fetch_for_update(api, path, ServiceSettings)
+        if stored is None:
+            raise click.ClickException(f"service {service} has no settings")
+        kept = _keep_only_split(stored)
+        if kept == ServiceSettings():
+            await api.send_json("DELETE", path, type(None), headers=unchanged)
+        else:
+            await api.send_json("PUT", path, ServiceSettings, kept, headers=unchanged)
+        return kept
+
     await print_hints(api, service)
-    await api.send_json("DELETE", f"{service_url_path(service)}/settings", type(None))
+    kept = await retry_if_changed(f"service {service}", read_and_delete)
     click.echo(f"Settings deleted for service {service}")
+    _report_kept_split(api, service, kept)
 
 
 @click.group("settings", cls=GroupWithGlobalOptions, commands=[get_settings, set_settings, delete_settings])

@@ -23,13 +23,14 @@ from rollbook import events
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook_common.program.pacing import Pacer
+from rollbook_common.program.shell_commands import format_command
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_common.rollouts.change import StagedChange, find_precedent
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs import map_rollout
 from rollbook_operator.configs.core import config_map_parser
-from rollbook_operator.configs.core.competing_config_maps import ConfigOwners, MapClaims
+from rollbook_operator.configs.core.competing_config_maps import ConfigOwners, MapClaims, find_family
 from rollbook_operator.configs.core.config_map_parser import (
     MAX_REPORTED_PROBLEMS,
     DesiredConfig,
@@ -38,6 +39,7 @@ from rollbook_operator.configs.core.config_map_parser import (
     ProblemList,
 )
 from rollbook_operator.configs.staged_rollouts import StagedRollouts
+from rollbook_operator.core.config_source_field import parse_source
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES, OtherClusterError
 from rollbook_operator.core.resource_kinds import ResourceName
 from rollbook_operator.kube_clients.event_recorder import EventRecorder, ObjectReference
@@ -155,6 +157,7 @@ class ConfigPublisher:
         self._is_new_interval = True
         self._reported: dict[ResourceName, tuple[str, ProblemList]] = {}
         """The UID of each ConfigMap that has problems, and the problems that have been reported in Events."""
+        self._superseded_reported_at: dict[str, float] = {}
 
     # --- input -----------------------------------------------------------------------------------------
 
@@ -169,7 +172,8 @@ class ConfigPublisher:
             self._waiting_maps.add(name)
         elif before is not None:
             self._ended_sources.add(before.source)
-        if any(each is not None and each.transfer_to for each in (before, found)):
+        is_generated = find_family(name) != name
+        if is_generated or any(each is not None and each.transfer_to for each in (before, found)):
             self._needs_full_pass = True
         self._map_changes += 1
         self._changed.set()
@@ -274,13 +278,18 @@ class ConfigPublisher:
         finally:
             main_pass.cancel()
             await asyncio.gather(main_pass, return_exceptions=True)
-        self._attempts = {name: each for name, each in self._attempts.items() if name in owners.maps}
-        self._served = {name: each for name, each in self._served.items() if name in owners.maps}
+        current = {summary.name for summary in owners.list_current_maps()}
+        self._attempts = {name: each for name, each in self._attempts.items() if name in current}
+        self._served = {name: each for name, each in self._served.items() if name in current}
+        self._report_superseded()
         self._metrics.configs.labels("true").set(len(owners.published))
         self._count_problems()
         if self._is_complete:
-            await self._rollouts.end_all_except({summary.source for summary in owners.maps.values()})
+            await self._end_obsolete_rollouts()
             await run_concurrently(self._surplus_deletions())
+
+    async def _end_obsolete_rollouts(self) -> None:
+        await self._rollouts.end_all_except({summary.source for summary in self._owners.list_current_maps()})
 
     async def _read_registry(self) -> None:
         self._is_stale = False  # clear before reading, because a reconnect may set it again
@@ -304,7 +313,9 @@ class ConfigPublisher:
 
     async def _sync_map(self, name: ResourceName) -> None:
         summary = self._owners.maps.get(name)
-        if summary is None:
+        if summary is None or name in self._owners.successors:
+            self._waiting_maps.discard(name)
+            self._reported.pop(name, None)
             return
         # ConfigMaps that share a key take turns, so that each sees what the previous one has published.
         keys, done = set(summary.list_valid_keys()), asyncio.Event()
@@ -341,6 +352,9 @@ class ConfigPublisher:
                 # The content can be newer than the summary. Publish it anyway, so that a ConfigMap that
                 # changes all the time is not starved.
                 attempt = _Attempt(current.summary)
+                if self._is_complete and find_family(summary.name) != summary.name:
+                    # Another generation can cancel its rollout only while it still owns the configurations.
+                    await self._end_obsolete_rollouts()
                 await self._publish_or_stage(allowed, current=current, claims=claims, attempt=attempt)
                 allowed, conflicts = claims.resolve()
                 attempt.digest = self._owners.digest_published(allowed)
@@ -499,8 +513,13 @@ class ConfigPublisher:
     def _surplus_deletions(self) -> Iterable[Callable[[], Awaitable[None]]]:
         known_sources = {each.source for each in self._owners.maps.values()} | self._ended_sources
         # The previous content may depend on a removed key, so it stays until the rollout has been promoted.
+        staging = {
+            find_family(name) for name, each in self._owners.maps.items() if each.source in self._rollouts
+        }
         surplus = {
-            key: source for key, source in self._owners.find_surplus().items() if source not in self._rollouts
+            key: source
+            for key, source in self._owners.find_surplus().items()
+            if find_family(parse_source(source)) not in staging
         }
         unseen = [key for key, source in surplus.items() if source not in known_sources]
         held_back = set(unseen[self._removals_left :])
@@ -545,6 +564,26 @@ class ConfigPublisher:
             self._record_event(
                 summary, PUBLISHED, f"{note}; {evidence}" if evidence else note, is_warning=False
             )
+
+    def _report_superseded(self) -> None:
+        """Keep an Event on each superseded ConfigMap that explains how to go back to it.
+
+        Applying an earlier generation again changes nothing in Kubernetes, so the operator cannot notice it.
+        """
+        now, earlier = time.monotonic(), self._superseded_reported_at
+        self._superseded_reported_at = {}
+        for name, successor in self._owners.successors.items():
+            summary = self._owners.maps[name]
+            reported_at = earlier.get(summary.uid)
+            if reported_at is None or now - reported_at >= map_rollout.REPEAT_AFTER:
+                reported_at = now
+                command = format_command(t"kubectl delete configmap {name.name}", namespace=name.namespace)
+                note = (
+                    f"superseded by a newer generation, {successor.source}; to go back to this generation, "
+                    f"run `{command}` and apply it again"
+                )
+                self._record_event(summary, NOT_PUBLISHED, note, is_warning=True)
+            self._superseded_reported_at[summary.uid] = reported_at
 
     def _report_rollout(self, summary: MapSummary, reason: str, note: str) -> None:
         self._record_event(summary, reason, note, is_warning=reason == map_rollout.FAILED)

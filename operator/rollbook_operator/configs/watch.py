@@ -31,6 +31,7 @@ class _Metadata(TypedDict, total=False):
     name: str
     namespace: str
     creationTimestamp: str | None
+    resourceVersion: str
     labels: dict[str, str]
     annotations: dict[str, str]
 

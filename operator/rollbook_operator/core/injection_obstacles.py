@@ -19,7 +19,7 @@ class InjectionObstacle(NamedTuple):
     """A reason that the sidecar cannot be injected into a pod.
 
     Attributes:
-        reason: ``host_network``, ``windows``, ``static``, ``name_taken``, ``no_room``, or ``bad_annotation``.
+        reason: ``host_network``, ``windows``, ``static``, ``name_taken``, or ``no_room``.
         expected: Whether this kind of pod never supports a sidecar. If so, an Event is recorded only if the
             pod explicitly requests one with an annotation other than ``register``.
     """

@@ -6,7 +6,6 @@ one pass.
 """
 
 import dataclasses
-import difflib
 import ipaddress
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -29,6 +28,7 @@ from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
 from rollbook_common.kubernetes import pod_service_and_ports
 from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX, ExtraService
 from rollbook_common.program.wording import format_count
+from rollbook_common.settings.declarations import find_closest_name
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_operator.core.quantities import requests_within_limits
 from rollbook_operator.core.sidecar_settings import parse_sidecar_settings
@@ -113,7 +113,7 @@ SPEC_FIELDS: Final = {
 
 @dataclasses.dataclass(frozen=True)
 class AnnotationProblem:
-    """An invalid annotation. Its string form is shown in Events and admission warnings.
+    """An invalid annotation. Its string form is shown in Events and when a pod is rejected.
 
     Attributes:
         accepted: Noun phrase that completes "must be ...". For an unknown annotation, it is a hint that lists
@@ -159,7 +159,7 @@ class PodConfig:
             mounts configurations, or uses xDS or a Nacos client.
         ports: Ports to register, each as a separate instance.
         extra_services: Additional services for the sidecar to register. The webhook fills this in, because
-            an invalid extra service must not invalidate the other annotations.
+            an invalid extra service must not invalidate a running pod's other annotations.
         cluster: Instance cluster. If empty, the node's zone is used.
         metadata: Instance metadata, including the Nacos ``preserved.*`` timeouts in milliseconds.
         preferred_networks: Networks in order of preference. The pod registers its address in the first
@@ -501,12 +501,18 @@ def _compare_timings(config: PodConfig, annotations: Mapping[str, str]) -> Itera
         yield AnnotationProblem(UNHEALTHY_AFTER, annotations[UNHEALTHY_AFTER], accepted)
 
 
-def _suggest_annotation(annotation: str) -> str:
+def find_nearest_annotation(name: str, *, min_similarity: float = 0.6) -> str:
+    """Return the annotation that most resembles a name without a prefix, or an empty string."""
     names = [known.removeprefix(PREFIX) for known in KNOWN_ANNOTATIONS]
-    nearest = difflib.get_close_matches(annotation.removeprefix(PREFIX).lower(), names, n=1)
-    hint = f"did you mean {PREFIX}{nearest[0]}?" if nearest else "check the spelling"
+    nearest = find_closest_name(name.lower(), names, min_similarity=min_similarity)
+    return nearest and PREFIX + nearest
+
+
+def _suggest_annotation(annotation: str) -> str:
+    if nearest := find_nearest_annotation(annotation.removeprefix(PREFIX)):
+        return f"did you mean {nearest}?"
     supported = (*KNOWN_ANNOTATIONS, f"{SERVICES_PREFIX}<name>", f"{METADATA_PREFIX}<key>")
-    return f"{hint} (supported: {', '.join(supported)})"
+    return f"check the spelling (supported: {', '.join(supported)})"
 
 
 def _read_metadata(annotations: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """Handles AdmissionReview requests from the API server.
 
-Every well-formed review is allowed, so that a fault in the webhook cannot prevent pods from being created.
-Problems are returned as admission warnings instead.
+A pod is rejected only for a mistake in its own annotations or mounts. Other problems are returned as
+admission warnings, so that a fault in the webhook cannot prevent pods from being created.
 """
 
 import base64

@@ -115,11 +115,11 @@ def test_service_that_repeats_the_main_service_is_registered_once():
         pytest.param("9" * (MAX_VALUE_BYTES + 1), "at most 2048 bytes", id="long"),
     ],
 )
-async def test_invalid_service_is_reported_and_the_others_register(rig, value, accepted):
+async def test_invalid_service_rejects_a_new_pod_and_is_reported_on_a_running_one(rig, value, accepted):
     pod = pod_with({"bad": value, "admin": "9090"})
-    (warning,) = inject_sidecar(pod, WEBHOOK, "secret").warnings
-    assert accepted in warning
-    pod = admit(pod)
+    assert accepted in inject_sidecar(pod, WEBHOOK, "secret").denial
+    pod = admit(pod_with({"admin": "9090"}))
+    pod["metadata"]["annotations"]["services.rollbook.io/bad"] = value
     assert [key.name for key in list_registered_services(sidecar_of(pod))] == ["orders", "admin"]
     assert endpoints(await observe(rig, pod)) == [("admin", 9090), ("orders", 8080)]
     ((_, reason, note),) = rig.events.notes
@@ -144,7 +144,8 @@ def test_extra_services_register_unless_they_inherit_an_invalid_value(invalid, e
 
 def test_services_beyond_the_limit_are_reported_and_the_rest_fit_the_environment():
     value = json.dumps({"metadata": {"a": "é" * (MAX_VALUE_BYTES // 2 - 20)}}, ensure_ascii=False)
-    pod = admit(pod_with({f"{n:063}": value for n in range(MAX_EXTRA_SERVICES + 5)}))
+    pod = admit(pod_with({f"{n:063}": value for n in range(MAX_EXTRA_SERVICES)}))
+    pod["metadata"]["annotations"] |= {f"services.rollbook.io/extra-{n}": value for n in range(5)}
     desired = compute_desired_state(pod, "")
     assert len(desired.entries) == MAX_EXTRA_SERVICES + 1
     (problem,) = desired.problems

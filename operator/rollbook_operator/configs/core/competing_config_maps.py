@@ -7,10 +7,16 @@ that namespace, the configuration passes to another ConfigMap as soon as the cur
 A configuration moves to another namespace only through the transfer annotation. The annotation takes effect
 only in the owner's namespace and in the operator's own, so Kubernetes RBAC determines who can use it, and a
 copy of the ConfigMap in another namespace gains nothing from it.
+
+Kustomize creates a new ConfigMap for each change, and leaves the earlier ones in place unless it prunes them.
+Such ConfigMaps form a family, in which a new generation has the same effect as an edit of the previous one.
 """
 
+import functools
+import re
 from collections import defaultdict
 from collections.abc import Iterable
+from typing import Final
 
 from rollbook.model.configs import ConfigKey
 from rollbook_operator.configs.core.config_map_parser import (
@@ -21,6 +27,14 @@ from rollbook_operator.configs.core.config_map_parser import (
 )
 from rollbook_operator.core.config_source_field import PublishedConfig, parse_source
 from rollbook_operator.core.resource_kinds import ResourceName
+
+_GENERATED_SUFFIX: Final = re.compile(r"-[2456789bcdfghkmt]{10}$")
+"""The hash that Kustomize appends to a name. It is hexadecimal, with five characters replaced."""
+
+
+def find_family(name: ResourceName) -> ResourceName:
+    """Return a name that all generations of a ConfigMap share. Any other ConfigMap keeps its own name."""
+    return name._replace(name=_GENERATED_SUFFIX.sub("-*", name.name))
 
 
 class ConfigOwners:
@@ -46,6 +60,7 @@ class ConfigOwners:
         """
 
     def set_map(self, name: ResourceName, summary: MapSummary | None) -> None:
+        vars(self).pop("successors", None)
         self._transfers.pop(name, None)
         if summary is None:
             self.maps.pop(name, None)
@@ -53,6 +68,32 @@ class ConfigOwners:
         self.maps[name] = summary
         if summary.transfer_to:
             self._transfers[name] = summary
+
+    @functools.cached_property
+    def successors(self) -> dict[ResourceName, MapSummary]:
+        """For each superseded ConfigMap, the generation that has taken its place.
+
+        Unrelated applications can generate ConfigMaps with the same name, such as ``config``. A ConfigMap is
+        therefore superseded only by one that also defines at least one of its configurations.
+        """
+        successors = {}
+        for family in _group_by_family(self.maps.values()).values():
+            if len(family) == 1:
+                continue
+            family.sort(key=lambda each: (each.order[0], each.resource_version.zfill(20)), reverse=True)
+            newest: dict[ConfigKey, MapSummary] = {}
+            for summary in family:
+                keys = summary.list_all_keys()
+                # The keys of an unreadable ConfigMap are unknown, so any newer generation supersedes it.
+                default = summary if summary.is_readable else family[0]
+                successor = next((newest[key] for key in keys if key in newest), default)
+                newest = dict.fromkeys(keys, successor) | newest
+                if successor is not summary:
+                    successors[summary.name] = successor
+        return successors
+
+    def list_current_maps(self) -> list[MapSummary]:
+        return [summary for name, summary in self.maps.items() if name not in self.successors]
 
     def replace_published(self, published: dict[ConfigKey, PublishedConfig]) -> None:
         sources = self._last_sources | {key: config.source for key, config in self.published.items()}
@@ -97,12 +138,11 @@ class ConfigOwners:
         for key, config in self.published.items():
             by_source[config.source].add(key)
         released: set[ConfigKey] = set()
+        families = _group_by_family(self.list_current_maps())
         for source, keys in by_source.items():
-            summary = self.maps.get(parse_source(source))
-            if summary is None:
-                released |= keys
-            elif summary.is_readable:
-                released |= keys.difference(summary.list_all_keys())
+            family = families.get(find_family(parse_source(source)), [])
+            if all(summary.is_readable for summary in family):
+                released |= keys - _find_defined(keys, family)
         return released
 
     def find_surplus(self) -> dict[ConfigKey, str]:
@@ -110,14 +150,22 @@ class ConfigOwners:
         by_namespace: defaultdict[str, set[ConfigKey]] = defaultdict(set)
         for key in self._find_released():
             by_namespace[parse_source(self.published[key].source).namespace].add(key)
-        for summary in self.maps.values():
+        for summary in self.list_current_maps():
             if keys := by_namespace.get(summary.name.namespace):
                 keys.difference_update(summary.list_valid_keys())
         return {key: self.published[key].source for keys in by_namespace.values() for key in keys}
 
     def find_claims(self, summary: MapSummary) -> MapClaims:
-        transfers = (each for each in self._transfers.values() if each.scope == summary.scope)
+        current = (each for name, each in self._transfers.items() if name not in self.successors)
+        transfers = (each for each in current if each.scope == summary.scope)
         return MapClaims(summary, self, sorted(transfers, key=lambda each: each.order))
+
+
+def _group_by_family(maps: Iterable[MapSummary]) -> dict[ResourceName, list[MapSummary]]:
+    families = defaultdict(list)
+    for summary in maps:
+        families[find_family(summary.name)].append(summary)
+    return families
 
 
 def _find_defined(keys: set[ConfigKey], maps: Iterable[MapSummary]) -> set[ConfigKey]:
@@ -170,8 +218,12 @@ class MapClaims:
     def find_conflict(self, key: ConfigKey) -> str:
         """Explain why the ConfigMap cannot publish a configuration. Return an empty string if it can."""
         owners, own_namespace = self._owners, self._summary.name.namespace
+        if successor := owners.successors.get(self._summary.name):
+            return f"has passed to {successor.source}"
         source = owners.find_owner(key)
-        if source == self._summary.source:
+        if source == self._summary.source or find_family(parse_source(source)) == find_family(
+            self._summary.name
+        ):
             return ""
         if parse_source(source).namespace == own_namespace:
             is_taken = key in owners.published and key not in owners.released

@@ -125,6 +125,7 @@ class MapSummary:
         invalid_ids: The data IDs that have invalid values, whose last published versions are kept.
         digest: The result of `compute_digest` once all valid values have been published.
         rollout: The settings for staged rollouts, or ``None`` if changes are published immediately.
+        resource_version: Orders the generations of a ConfigMap that were created within the same second.
     """
 
     name: ResourceName
@@ -139,6 +140,7 @@ class MapSummary:
     invalid_ids: bytes = b""
     digest: bytes = b""
     rollout: RolloutSettings | None = None
+    resource_version: str = dataclasses.field(default="", compare=False)
 
     @property
     def source(self) -> str:
@@ -178,7 +180,10 @@ def parse_config_map(
     metadata = config_map["metadata"]
     name = resource_name(config_map)
     problems = ProblemList()
-    summary = MapSummary(name, metadata["uid"], precedence_key(config_map), problems)
+    version = metadata.get("resourceVersion", "")
+    summary = MapSummary(
+        name, metadata["uid"], precedence_key(config_map), problems, resource_version=version
+    )
     label = (metadata.get("labels") or {}).get(PUBLISH_LABEL, "false")
     annotations = metadata.get("annotations") or {}
     try:

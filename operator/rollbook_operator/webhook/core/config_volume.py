@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from rollbook_common.configs.mount_options import parse_config_files, parse_reload_target
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.settings.declarations import find_closest_name
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.application_containers import find_main_container
 from rollbook_operator.core.pod_annotations import PodConfig
@@ -178,6 +179,42 @@ def create_update_patch(
                 yield {"op": "add", "path": f"/spec/initContainers/{index}/env", "value": env}
 
 
+def find_config_mistakes(
+    metadata: Mapping[str, Any], spec: Mapping[str, Any], config: PodConfig
+) -> Iterator[str]:
+    """Yield the mistakes in annotations that would leave the application without its files."""
+    if not config.configs:
+        return
+    listed = config.configs_containers
+    names = [
+        each.get("name", "") for kind in ("initContainers", "containers") for each in spec.get(kind) or []
+    ]
+    others, main = [name for name in names if name not in listed], find_main_container(metadata, spec)
+    for name in (name for name in listed if name not in names):
+        # Another webhook may still add a container, such as a mesh proxy, so an unknown name is a mistake
+        # only if it resembles another container's name or no container would receive the files.
+        nearest = find_closest_name(name, others, min_similarity=0.75)
+        if nearest or others == names:
+            yield f"{_describe_unknown_container(name)}; did you mean {nearest or main}?"
+    for _, container in _list_chosen_containers(metadata, spec, config):
+        if listed or container.get("name") == main:
+            yield from _describe_occupied_path(container, config)
+
+
+def _describe_unknown_container(name: str) -> str:
+    return f"{pod_annotations.CONFIGS_CONTAINERS} lists {name}, but the pod has no such container"
+
+
+def _describe_occupied_path(container: Mapping[str, Any], config: PodConfig) -> Iterator[str]:
+    for mount in container.get("volumeMounts") or []:
+        if _is_same_path(mount, config):
+            yield (
+                f"configurations cannot be mounted in container {container.get('name')}, because volume "
+                f"{mount.get('name')} is already mounted at {config.configs_path}; choose another path "
+                f"with {pod_annotations.CONFIGS_PATH}"
+            )
+
+
 def find_config_warnings(
     metadata: Mapping[str, Any], spec: Mapping[str, Any], config: PodConfig
 ) -> Iterator[str]:
@@ -186,15 +223,9 @@ def find_config_warnings(
     names = [container.get("name") for container in chosen.values()]
     for name in config.configs_containers:
         if name not in names:
-            yield f"{pod_annotations.CONFIGS_CONTAINERS} lists {name}, but the pod has no such container"
+            yield _describe_unknown_container(name)
     for container in chosen.values():
-        for mount in container.get("volumeMounts") or []:
-            if _is_same_path(mount, config):
-                yield (
-                    f"configurations are not mounted in container {container.get('name')}, because volume "
-                    f"{mount.get('name')} is already mounted at {config.configs_path}; choose another path "
-                    f"with {pod_annotations.CONFIGS_PATH}"
-                )
+        yield from _describe_occupied_path(container, config)
     if _reloads_by_signal(config):
         if not spec.get("shareProcessNamespace"):
             yield (

@@ -25,6 +25,7 @@ from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.env_patch import append_items
 from rollbook_operator.core.injection_obstacles import (
     DRAIN_SECRET_VARIABLE,
+    MIRROR_ANNOTATION,
     InjectionObstacle,
     find_obstacle,
     find_sidecar,
@@ -42,6 +43,7 @@ from rollbook_operator.webhook.core import (
     startup_order,
     xds_bootstrap,
 )
+from rollbook_operator.webhook.core.annotation_intent import asks_for_rollbook, correct_prefix
 from rollbook_operator.webhook.core.drain_hooks import (
     DEFAULT_GRACE_PERIOD,
     HOOKS_PORT,
@@ -161,8 +163,9 @@ def inject_sidecar(
 ) -> Injection:
     """Compute the patch for a pod that is being created.
 
-    The patch must never cause Kubernetes to reject a pod that it would otherwise accept. If a sidecar cannot
-    be added, the patch records the reason in an annotation, which the operator turns into an Event.
+    A pod with a mistake in its annotations is rejected, so that it cannot replace a working pod. If a sidecar
+    cannot be added for another reason, the patch records that reason in an annotation, which the operator
+    turns into an Event. The patch must never cause Kubernetes to reject a pod that it would otherwise accept.
 
     Args:
         drain_secret: Random secret that authenticates the drain hooks. A pod that already has a sidecar keeps
@@ -209,21 +212,12 @@ def _inject_if_requested(
     policies: ResourcePolicies,
 ) -> Injection:
     metadata, spec = pod.get("metadata") or {}, pod.get("spec") or {}
-    if not pod_annotations.has_rollbook_annotations(metadata.get("annotations") or {}):
-        return Injection(patch=[], warnings=[], reason="not_asked_for")
-    # A copy of another pod must not inherit the namespace that was recorded for the original.
-    own = {name: value for name, value in metadata["annotations"].items() if name != STARTED_IN}
-    new_pod = {"metadata": {"namespace": kubernetes_namespace, "annotations": own}}
-    config = pod_annotations.parse_annotations(pod, choose_pod_namespace(new_pod, settings.namespace_rules))
-    problems = config if isinstance(config, list) else find_combined_problems(config)
-    if problems or isinstance(config, list):
-        # Let the pod start without a sidecar. The operator reports the problems in Events.
-        return Injection(patch=[], warnings=[str(p) for p in problems], reason="bad_annotation")
+    annotations = metadata.get("annotations") or {}
+    config = _read_config(pod, settings, kubernetes_namespace)
+    if isinstance(config, list):
+        return _report_mistakes(annotations, config)
     if config.configs and not settings.configs:
         return _inject_without_configs(pod, settings, drain_secret, kubernetes_namespace, policies)
-    extras, extra_problems = find_extra_services(pod, config) if config.register else ({}, [])
-    config = dataclasses.replace(config, extra_services=tuple(extras.values()))
-    skipped = [str(problem) for problem in extra_problems]
     spring_patch = create_spring_patch(spec) if "spring" in config.nacos_clients else []
     if not config.has_sidecar:
         ignored = [
@@ -238,13 +232,17 @@ def _inject_if_requested(
         ]
         return Injection(
             patch=_mark_pod_without_sidecar(pod, config) + spring_patch if config.may_have_instances else [],
-            warnings=skipped + ignored,
+            warnings=ignored,
             notes=tuple(ignored) if config.may_have_instances else (),
             reason="labelled" if config.may_have_instances else "not_asked_for",
         )
     config = dataclasses.replace(config, sidecar_settings={**settings.tuning, **config.sidecar_settings})
-    obstacle = find_obstacle(metadata, spec) or _find_limit_obstacle(config)
+    obstacle = find_obstacle(metadata, spec)
     if obstacle is None:
+        if find_sidecar(spec) is None and (
+            mistakes := _find_sidecar_mistakes(pod, config, settings, policies)
+        ):
+            return _report_mistakes(annotations, mistakes)
         try:
             patch, warnings = _create_sidecar_patch(
                 metadata, spec, config, settings, drain_secret, kubernetes_namespace, policies
@@ -255,7 +253,7 @@ def _inject_if_requested(
             patch = _merge_new_lists(patch + spring_patch)
             return Injection(
                 patch=patch,
-                warnings=skipped + warnings,
+                warnings=warnings,
                 notes=tuple(warnings),
                 reason="injected" if patch else "present",
             )
@@ -265,7 +263,34 @@ def _inject_if_requested(
     patch = _mark_pod_without_sidecar(pod, config) + spring_patch
     if config.inject or config.xds or config.configs or config.nacos_clients or not obstacle.expected:
         patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
-    return Injection(patch=patch, warnings=[*skipped, f"rollbook: {text}"], reason=obstacle.reason)
+    return Injection(patch=patch, warnings=[f"rollbook: {text}"], reason=obstacle.reason)
+
+
+def _read_config(
+    pod: Mapping[str, Any], settings: InjectedSidecarSettings, kubernetes_namespace: str
+) -> PodConfig | list[str]:
+    """Return the pod's parsed annotations, or the mistakes in them."""
+    annotations = (pod.get("metadata") or {}).get("annotations") or {}
+    # A copy of another pod must not inherit the namespace that was recorded for the original.
+    own = {name: value for name, value in annotations.items() if name != STARTED_IN}
+    new_pod = {"metadata": {"namespace": kubernetes_namespace, "annotations": own}}
+    config = pod_annotations.parse_annotations(pod, choose_pod_namespace(new_pod, settings.namespace_rules))
+    problems = config if isinstance(config, list) else find_combined_problems(config)
+    if not problems and isinstance(config, PodConfig) and config.register:
+        extras, problems = find_extra_services(pod, config)
+        config = dataclasses.replace(config, extra_services=tuple(extras.values()))
+    mistakes = [
+        f"unknown annotation {key}: did you mean {meant}?" for key in own if (meant := correct_prefix(key))
+    ]
+    mistakes += map(str, problems)
+    return mistakes if mistakes or isinstance(config, list) else config
+
+
+def _report_mistakes(annotations: Mapping[str, str], mistakes: list[str]) -> Injection:
+    # A mirror pod represents a static pod that is already running, so a rejection would only hide that pod.
+    if MIRROR_ANNOTATION in annotations or not asks_for_rollbook(annotations):
+        return Injection(patch=[], warnings=mistakes, reason="not_asked_for")
+    return Injection(patch=[], warnings=[], reason="bad_annotation", denial="; ".join(mistakes))
 
 
 def _mark_pod_without_sidecar(pod: Mapping[str, Any], config: PodConfig) -> list[PatchOperation]:
@@ -290,11 +315,29 @@ def _merge_new_lists(patch: list[PatchOperation]) -> list[PatchOperation]:
     return merged
 
 
-def _find_limit_obstacle(config: PodConfig) -> InjectionObstacle | None:
-    text = find_exceeded_limit(
+def _find_sidecar_mistakes(
+    pod: Mapping[str, Any], config: PodConfig, settings: InjectedSidecarSettings, policies: ResourcePolicies
+) -> list[str]:
+    """Describe the annotations that are well formed, but would leave this pod without a sidecar or files."""
+
+    def find_shortage(requested: Mapping[tuple[str, str], str]) -> str:
+        resources = merge_resources(raise_memory_limit(settings.resources, config), requested)
+        try:
+            fit_sidecar_resources(pod.get("spec") or {}, resources, policies)
+        except NoResourcesLeftError as error:
+            return str(error)
+        return ""
+
+    mistakes = list(config_volume.find_config_mistakes(pod["metadata"], pod.get("spec") or {}, config))
+    if exceeded := find_exceeded_limit(
         config.sidecar_settings, services=len(set(config.subscribe)), configs=len(config.configs)
-    )
-    return InjectionObstacle("bad_annotation", text, expected=False) if text else None
+    ):
+        mistakes.append(f"{exceeded}; raise it in {pod_annotations.SIDECAR_SETTINGS}")
+    # The annotation is at fault only if a sidecar with the default resources would fit.
+    shortage = config.sidecar_resources and find_shortage(config.sidecar_resources)
+    if shortage and not find_shortage({}):
+        mistakes.append(f"invalid annotation {pod_annotations.SIDECAR_RESOURCES}: {shortage}")
+    return mistakes
 
 
 def _inject_without_configs(

@@ -246,6 +246,7 @@ def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) ->
     "-i",
     "source",
     type=option_type(Path),
+    default="-",
     help="Read this file instead of standard input. For a directory of scheduled backups, read the newest "
     "complete one.",
 )
@@ -273,7 +274,7 @@ def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) ->
     "the wrong store.",
 )
 @_add_store_options
-def import_(place: str, *, source: Path | None, dry_run: bool, **values: Any) -> None:
+def import_(place: str, *, source: Path, dry_run: bool, **values: Any) -> None:
     """Import records from standard input or a file into PLACE.
 
     The whole input is validated before anything is written. By default, the import fails without making
@@ -286,7 +287,7 @@ def import_(place: str, *, source: Path | None, dry_run: bool, **values: Any) ->
     """
     options = {name: values.pop(name) for name in ("overwrite", "replace", "keep_unreadable", "force")}
 
-    options["is_restore"] = source is not None and (source.is_dir() or is_backup_name(source.name))
+    options["is_restore"] = source.is_dir() or is_backup_name(source.name)
 
     async def work(settings: StorageSettings) -> str:
         with open_input(source, _report) as stream:

@@ -58,11 +58,9 @@ from rollbook_registry.tools.records.places import (
 from rollbook_registry.tools.records.write_order import Step, name_unit
 
 
-def open_input(
-    source: Path | None, report: Callable[[str], None]
-) -> contextlib.AbstractContextManager[IO[bytes]]:
+def open_input(source: Path, report: Callable[[str], None]) -> contextlib.AbstractContextManager[IO[bytes]]:
     """Open standard input, a file, or the newest backup in a directory."""
-    if source is None or str(source) == "-":
+    if str(source) == "-":
         return contextlib.nullcontext(sys.stdin.buffer)
     accepted = "an export, or a directory that contains scheduled backups"
     try:

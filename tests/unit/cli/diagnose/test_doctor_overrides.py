@@ -118,7 +118,7 @@ async def test_doctor_advises_repeating_a_nacos_update_through_the_nacos_api(pod
     assert "through the Nacos API" in (await pod.diagnose())["advice"]
 
 
-@pytest.mark.parametrize("command", [("online",), ("override", "delete")])
+@pytest.mark.parametrize("command", [("online",), ("override", "delete", "--online")])
 async def test_online_and_delete_warn_of_a_remaining_override_without_a_pod_uid(pod, command):
     await pod.store_override()
     await pod.add_register_annotation()

@@ -94,7 +94,7 @@ async def test_override_update_preserves_other_fields(run):
     (found,) = await run_json(run, "override", "get", "db")
     assert found["override"]["reason"] == "disk swap"
     assert await run("override", "get", "orders") == (0, "No overrides found\n")
-    assert (await run("override", "delete", "db", "127.0.0.1:5432"))[0] == 0
+    assert (await run("override", "delete", "db", "127.0.0.1:5432", "--online"))[0] == 0
     status, output = await run("override", "delete", "db", "127.0.0.1:5432")
     assert (status, "no override found for instance 127.0.0.1:5432" in output) == (1, True)
 

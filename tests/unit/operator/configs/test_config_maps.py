@@ -710,3 +710,74 @@ async def test_config_maps_that_cannot_be_published_take_little_memory(registry,
             assert measure() - before < 5 * 40_000
         finally:
             tracemalloc.stop()
+
+
+# --- generations -----------------------------------------------------------------------------------------
+
+FIRST, SECOND, THIRD = "orders-tm5h8k2g7c", "orders-4bd9fc6m2t", "orders-g6k7h85c9d"
+
+
+async def test_the_newest_generation_takes_over_and_going_back_is_explained(registry, publishing, eventually):
+    first, second = config_map(FIRST, app="1", old="1"), config_map(SECOND, age=2, app="2")
+    waiting = config_map("other", age=1, app="unrelated")
+    async with publishing() as harness:
+        harness.replace(first, waiting)
+        await eventually(lambda: registry.contents() == {"app": "1", "old": "1"})
+        harness.change(second)
+        await eventually(lambda: registry.contents() == {"app": "2"})
+        await harness.reconcile()
+        (note,) = (note for name, note in harness.warnings() if name == FIRST)
+        assert f"shop/{SECOND}; to go back" in note
+        assert f"`kubectl delete configmap {FIRST} --namespace shop` and apply it again" in note
+    registry.writes.clear()
+    async with publishing() as harness:
+        harness.replace(first, waiting, second)
+        await harness.reconcile()
+        assert registry.writes == []
+        harness.delete(FIRST)
+        harness.change(config_map(FIRST, age=3, app="1", old="1"))
+        await eventually(lambda: registry.contents() == {"app": "1", "old": "1"})
+        harness.delete(FIRST)
+        await eventually(lambda: registry.contents() == {"app": "2"})
+    assert ("app", b"unrelated") not in registry.writes
+
+
+async def test_the_event_of_a_superseded_generation_is_renewed(publishing, monkeypatch):
+    monkeypatch.setattr(config_map_sync.map_rollout, "REPEAT_AFTER", 0)
+    async with publishing() as harness:
+        harness.replace(config_map(FIRST, app="1"), config_map(SECOND, age=1, app="2"))
+        await harness.reconcile()
+        await until(lambda: len(harness.warnings()) > 1)
+        assert harness.publisher._reported == {}, "an old generation is no reason for an alert"
+
+
+async def test_generations_from_the_same_second_are_ordered(registry, publishing, eventually):
+    maps = [config_map(name, app=name) for name in (FIRST, SECOND, THIRD)]
+    for each, version in zip(maps, ("99", "101", "100"), strict=True):
+        each["metadata"]["resourceVersion"] = version
+    async with publishing() as harness:
+        harness.replace(*maps)
+        await harness.reconcile()
+    assert registry.writes == [("app", SECOND.encode())]
+
+
+@pytest.mark.parametrize(
+    "newer",
+    [
+        config_map("orders", age=1, app="2"),
+        config_map("orders-production", age=1, app="2"),
+        config_map("orders-eu-4bd9fc6m2t", age=1, app="2"),
+        config_map(SECOND, age=1, where="preview", app="2"),
+        config_map(SECOND, age=1, unrelated="2"),
+        config_map(SECOND, age=1, app=" "),
+        config_map(SECOND, age=1, app="2", notes={TYPE: "yml"}),
+    ],
+)
+async def test_an_unrelated_or_invalid_config_map_replaces_no_generation(registry, publishing, newer):
+    async with publishing() as harness:
+        harness.replace(config_map(FIRST, app="1"))
+        await harness.reconcile()
+        harness.change(newer)
+        await harness.reconcile()
+        assert harness.publisher._owners.find_surplus() == {}
+    assert registry.contents()["app"] == "1"

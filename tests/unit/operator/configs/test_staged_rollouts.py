@@ -51,7 +51,7 @@ class Operator:
 
     def __init__(self, fleet):
         self.fleet, self.events, self.manifest, self.task = fleet, [], None, None
-        self.starting = set()
+        self.starting, self.generations = set(), {}
 
     async def start(self):
         registry, listed = self.fleet.registry, asyncio.Event()
@@ -75,7 +75,8 @@ class Operator:
             pods=map_rollout.PodKnowledge(listed, lambda namespace: namespace in self.starting),
         )
         found = self.manifest and parse_config_map(self.manifest)
-        self.publisher.replace_maps({found.summary.name: found.summary} if found else {})
+        maps = {name: parse_config_map(each).summary for name, each in self.generations.items()}
+        self.publisher.replace_maps(maps | ({found.summary.name: found.summary} if found else {}))
         self.task = asyncio.create_task(self.publisher.publish_changes())
 
     async def stop(self):
@@ -84,8 +85,9 @@ class Operator:
         await asyncio.gather(self.task, return_exceptions=True)
         await self.client.__aexit__()
 
-    async def _fetch(self, _):
-        return self.manifest and parse_config_map(self.manifest)
+    async def _fetch(self, name):
+        manifest = self.generations.get(name, self.manifest)
+        return manifest and parse_config_map(manifest)
 
     def record_event(self, _, *, reason, note, is_warning):
         self.events.append(f"{'Warning' if is_warning else 'Normal'} {reason}: {note}")
@@ -100,6 +102,16 @@ class Operator:
         metadata |= {"labels": {PUBLISH_LABEL: "true"}, "annotations": annotations}
         self.manifest = {"kind": "ConfigMap", "metadata": metadata, "data": {"app.yaml": content, **more}}
         self.publisher.observe_map(ResourceName("shop", "app"), parse_config_map(self.manifest).summary)
+
+    def generate(self, suffix, annotations, data):
+        """Create a generation as Kustomize does, and leave the earlier ones in place."""
+        name = ResourceName("shop", f"app-{suffix * 10}")
+        created = f"2026-01-01T00:01:0{len(self.generations)}Z"
+        metadata = {**name._asdict(), "uid": name.name, "creationTimestamp": created}
+        metadata |= {"labels": {PUBLISH_LABEL: "true"}, "annotations": annotations}
+        self.manifest = self.generations[name] = {"kind": "ConfigMap", "metadata": metadata, "data": data}
+        self.publisher.observe_map(name, parse_config_map(self.manifest).summary)
+        return name
 
     async def wait(self, *, fails=None):
         """Run the command that a pipeline would run."""
@@ -167,6 +179,40 @@ async def test_a_good_change_reaches_all_pods_in_steps(fleet, operator):
         OLD_MD5,
         OLD_MD5,
     ]
+
+
+async def test_generations_are_staged_like_edits(fleet, operator):
+    async def list_ids():
+        return {each["data_id"] for each in (await fleet.registry.request("GET", "/configs"))[1]["configs"]}
+
+    operator.publisher.observe_map(ResourceName("shop", "app"), None)
+    operator.generate("b", STAGED, {"app.yaml": OLD, "removed": "1"})
+    await operator.wait()
+    first = operator.manifest
+    await fleet.add(4, announces={})
+
+    # Deleting the newest generation ends its rollout.
+    second = operator.generate("c", SLOW, {"app.yaml": NEW})
+    await until(fleet.list_reached)
+    await operator.reconcile()
+    assert await list_ids() == {"app.yaml", "removed"}
+    del operator.generations[second]
+    operator.manifest = first
+    operator.publisher.observe_map(second, None)
+    await operator.wait()
+    assert (await fleet.read_state(), await read_rollouts(fleet)) == ((OLD,), {})
+
+    # A newer generation replaces a running rollout, even after a restart.
+    operator.events.clear()
+    operator.generate("d", SLOW, {"app.yaml": "a: 3"})
+    await operator.shows("releasing to 1 of 4")
+    await operator.stop()
+    operator.generate("f", STAGED, {"app.yaml": NEW})
+    await operator.start()
+    assert "4 clients stayed healthy" in await operator.wait()
+    assert (await fleet.read_state(), await read_rollouts(fleet)) == ((NEW,), {})
+    await until(lambda: len(operator.publisher._owners.published) == 1)
+    assert await list_ids() == {"app.yaml"}
 
 
 async def test_a_failure_is_shown_everywhere_and_lasts_until_the_change_is_reverted(

@@ -234,8 +234,8 @@ def test_all_invalid_annotations_are_reported(pod):
 @pytest.mark.parametrize(
     ("unknown", "hint"),
     [
-        ("rollbook.io/prot", "did you mean rollbook.io/port? "),
-        ("rollbook.io/Service", "did you mean rollbook.io/service? "),
+        ("rollbook.io/prot", "did you mean rollbook.io/port?"),
+        ("rollbook.io/Service", "did you mean rollbook.io/service?"),
         ("rollbook.io/xyz", "check the spelling (supported: rollbook.io/register"),
     ],
 )

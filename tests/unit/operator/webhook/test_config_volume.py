@@ -79,14 +79,16 @@ def test_volume_is_mounted_only_in_the_selected_containers(pod):
 
 def test_existing_volumes_are_kept(pod):
     own = {"name": "rollbook-configs", "mountPath": "/etc/rollbook/configs/"}
-    containers = [{"name": "app", "volumeMounts": [own]}, {"name": "other"}]
+    containers = [{"name": "app"}, {"name": "other", "volumeMounts": [own]}]
     made = with_configs(pod, {"containers": containers, "volumes": [{"name": "rollbook-configs"}]})
     injected, warnings = inject(made)
     app, other = injected["spec"]["containers"]
-    assert app["volumeMounts"] == [own]
-    assert other["volumeMounts"] == [{**MOUNT, "name": "rollbook-configs-2"}]
+    assert other["volumeMounts"] == [own]
+    assert app["volumeMounts"] == [{**MOUNT, "name": "rollbook-configs-2"}]
     (warning,) = warnings
-    assert "not mounted in container app, because volume rollbook-configs is already mounted" in warning
+    assert (
+        "cannot be mounted in container other, because volume rollbook-configs is already mounted" in warning
+    )
     assert "choose another path with rollbook.io/configs-path" in warning
 
 

@@ -154,7 +154,7 @@ def test_injected_pod_without_registration_gets_a_lookup_sidecar(pod):
     assert sidecar_ports(after) == frozenset()
 
 
-def test_each_invalid_annotation_creates_a_warning(pod):
+def test_a_rejection_names_each_invalid_annotation(pod):
     annotations = {
         "rollbook.io/register": "true",
         "rollbook.io/service": "orders",
@@ -163,7 +163,7 @@ def test_each_invalid_annotation_creates_a_warning(pod):
     }
     result = inject_sidecar(make_unscheduled_pod(pod, annotations=annotations), SETTINGS, "s")
     assert (result.patch, result.reason) == ([], "bad_annotation")
-    port, unknown = result.warnings
+    port, _, unknown = result.denial.partition("; unknown annotation")
     assert "rollbook.io/port 'eighty': must be a port number between 1 and 65535" in port
     assert "did you mean rollbook.io/weight?" in unknown
 
@@ -178,7 +178,7 @@ def test_annotations_that_the_sidecar_would_reject_prevent_injection(pod):
     }
     result = inject_sidecar(make_unscheduled_pod(pod, annotations=annotations), SETTINGS, "s")
     assert (result.patch, result.reason) == ([], "bad_annotation")
-    assert "at most 32768 bytes" in result.warnings[0]
+    assert "at most 32768 bytes" in result.denial
 
 
 @pytest.mark.parametrize(
@@ -299,12 +299,12 @@ def test_requests_never_exceed_limits(pod, text, expected):
         "limits.cpu=1,requests.cpu=1001m",
     ],
 )
-def test_invalid_resources_do_not_stop_the_pod(pod, text):
+def test_invalid_resources_are_rejected(pod, text):
     made = make_unscheduled_pod(pod)
     made["metadata"]["annotations"]["rollbook.io/sidecar-resources"] = text
     result = inject_sidecar(made, SETTINGS, "s")
     assert (result.patch, result.reason) == ([], "bad_annotation")
-    assert "requests.cpu=20m,limits.memory=256Mi" in result.warnings[0]
+    assert "requests.cpu=20m,limits.memory=256Mi" in result.denial
 
 
 @pytest.mark.parametrize("there", [[], [{"name": "mine"}], [{"name": "ours-1"}]])

@@ -75,7 +75,7 @@ def test_omitted_settings_have_the_same_default_in_the_sidecar():
 def test_invalid_value_changes_nothing_and_names_the_accepted_values(kinds):
     _, result = admit(kinds)
     assert result.patch == []
-    assert "must be spring, dubbo, other" in result.warnings[0]
+    assert "must be spring, dubbo, other" in (result.denial if kinds else result.warnings[0])
 
 
 @pytest.mark.parametrize("name", [CACHE_VARIABLE["name"], "spring.cloud.loadbalancer.cache.ttl"])

@@ -19,7 +19,7 @@ def inject(pod, text, defaults="", **annotations):
     made["metadata"]["annotations"] |= {f"rollbook.io/{name}": value for name, value in given.items()}
     webhook = WebhookSettings(sidecar_image="sidecar", sidecar_registry="registry", sidecar_settings=defaults)
     result = inject_sidecar(made, webhook.create_sidecar_settings(), "secret")
-    return apply(made, result.patch), result.warnings
+    return apply(made, result.patch), [result.denial] if result.denial else result.warnings
 
 
 @pytest.mark.parametrize("separator", [",", ", ", "\n", ",\n"])
@@ -69,6 +69,6 @@ def test_settings_that_the_webhook_controls_cannot_be_overridden(pod):
 
 @pytest.mark.parametrize(("name", "annotation"), [("max-services", "subscribe"), ("max-configs", "configs")])
 def test_limit_below_the_number_of_requested_items_is_reported(pod, name, annotation):
-    injected, _ = inject(pod, "", f"{name}=1", **{annotation: "a,b"})
+    injected, (denial,) = inject(pod, "", f"{name}=1", **{annotation: "a,b"})
     assert not injected["spec"].get("initContainers")
-    assert f"{name} is 1" in injected["metadata"]["annotations"]["status.rollbook.io/no-sidecar"]
+    assert f"{name} is 1" in denial

@@ -144,16 +144,19 @@ async def test_each_pod_receives_the_current_registry_ca(
             assert variables["ROLLBOOK_REGISTRY_CA"] == authority.pem
 
 
-async def test_warnings_are_in_the_response(kube, kube_server, configuration, clock, pod, eventually):
+async def test_a_rejection_is_in_the_response(kube, kube_server, configuration, clock, pod, eventually):
     bad = pod()
     bad["metadata"]["annotations"]["rollbook.io/linger"] = "long"
     async with running(kube, clock) as webhook:
         await eventually(lambda: webhook.certificate_manager.trusted)
         _, answer = await post_review(webhook, kube_server, review(bad))
-    assert answer["response"]["allowed"] is True
+        bad["metadata"]["annotations"] = {"rollbook.io/linger": "long", "rollbook.io/namespace": "a " * 90}
+        _, unaffected = await post_review(webhook, kube_server, review(bad))
+    assert answer["response"]["allowed"] is False
     assert "patch" not in answer["response"]
-    assert "invalid annotation rollbook.io/linger 'long'" in answer["response"]["warnings"][0]
-    assert all(len(w) <= 256 for w in answer["response"]["warnings"])
+    assert "invalid annotation rollbook.io/linger 'long'" in answer["response"]["status"]["message"]
+    assert unaffected["response"]["allowed"] is True
+    assert [len(w) <= 256 for w in unaffected["response"]["warnings"]] == [True, True]
 
 
 async def test_other_operations_and_invalid_pods_are_allowed(

@@ -133,15 +133,12 @@ def test_invalid_grpc_port_lists_the_declared_names(pod, text):
     made = make_unscheduled_pod(
         pod, annotations=annotations, spec__containers=[{"name": "app", "ports": PORTS}]
     )
-    admitted, (warning,) = admit(made)
-    assert admitted == made
-    assert warning.startswith("invalid annotation rollbook.io/grpc-port ")
-    assert warning.endswith("or the name of a TCP container port (declared port names: grpc, http)")
+    denial = inject_sidecar(made, SETTINGS, "s").denial
+    assert denial.startswith("invalid annotation rollbook.io/grpc-port ")
+    assert denial.endswith("or the name of a TCP container port (declared port names: grpc, http)")
 
 
 def test_invalid_xds_value_is_reported(pod):
     made = make_unscheduled_pod(pod, annotations={"rollbook.io/xds": "8851"})
-    assert admit(made) == (
-        made,
-        ["""invalid annotation rollbook.io/xds '8851': must be "true" or "false\""""],
-    )
+    denial = inject_sidecar(made, SETTINGS, "s").denial
+    assert denial == 'invalid annotation rollbook.io/xds \'8851\': must be "true" or "false"'
