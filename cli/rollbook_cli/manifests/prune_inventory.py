@@ -110,7 +110,7 @@ class PruneSet:
             raise click.ClickException(
                 f"refusing to prune records of the set {self._name} from namespace {min(others)}, which does "
                 f"not match --namespace {self._namespace}. To keep them, use another --prune name. To prune "
-                f"them, omit --namespace and set ROLLBOOK_HOME_NAMESPACE={self._namespace}"
+                f"them, omit --namespace and set ROLLBOOK_NAMESPACE={self._namespace}"
             )
         before, after = (_get_namespaces(each) | {self._namespace} for each in (self._previous, self._wanted))
         emptied, added = _get_namespaces(identities) - after, after - before

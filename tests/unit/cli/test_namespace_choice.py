@@ -41,7 +41,7 @@ def list_configs(registry):
 @pytest.fixture
 def run(cli, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("ROLLBOOK_HOME_NAMESPACE", raising=False)
+    monkeypatch.delenv("ROLLBOOK_NAMESPACE", raising=False)
     write("app.yaml", "a: 1")
 
     async def run(line, **options):
@@ -112,7 +112,7 @@ async def test_a_selected_namespace_does_not_move_a_full_export(run, plain, monk
         monkeypatch.delenv("ROLLBOOK_AT")
         await run(f"login {plain.url} -n prod")
     else:
-        monkeypatch.setenv("ROLLBOOK_HOME_NAMESPACE", "prod")
+        monkeypatch.setenv("ROLLBOOK_NAMESPACE", "prod")
     exported = (await run("export -A --configs")).stdout
     assert "No changes: 4 records" in (await run("apply -f -", input=exported)).stdout
 
@@ -126,7 +126,7 @@ async def test_the_manual_moves_an_environment(run, install):
 
 async def test_pruning_stays_within_the_namespace_option(run, plain):
     manifest = HEAD + "kind: Configuration\nspec: {dataId: a, text: a, namespace: %s}"
-    selected = {"ROLLBOOK_HOME_NAMESPACE": "staging"}
+    selected = {"ROLLBOOK_NAMESPACE": "staging"}
     await run("apply --prune all -f -", input=manifest % "prod", env=selected)
     result = await run("apply --prune all -n staging -f -", input=manifest % "staging", status=1)
     assert "from namespace prod" in result.stderr
@@ -269,7 +269,7 @@ async def test_an_import_maps_namespaces(run, install):
         assert expected in (await run(f"config import -y {line}", status=status)).stderr, line
     assert list_configs(registry) == {"prod/app.yaml"}
     await run(f"config import -y prod.zip {mapping} prod=staging")
-    selected = {"ROLLBOOK_HOME_NAMESPACE": "staging"}
+    selected = {"ROLLBOOK_NAMESPACE": "staging"}
     await run(f"config import -y all.sql {mapping} prod=prod {mapping} public=public", env=selected)
     imported = {"staging/app.yaml", f"prod/{ID}", "public/default", "dev/dev"}
     assert list_configs(registry) == {"prod/app.yaml", *imported}

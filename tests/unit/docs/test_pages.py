@@ -75,6 +75,7 @@ NOT_RUN = {
     "dig": "needs a DNS server; see tests/interop",
     "java": "needs an application",
     "rollbook config import sql/ry_config_*.sql": "needs RuoYi-Cloud; see tests/interop",
+    "rollbook config import dump.sql": "needs a dump; see tests/unit/cli/test_namespace_choice.py",
     "rollbook config promote": "needs two environments; see tests/unit/cli/configs/test_key_commands.py",
     "rollbook config replace": "asks for confirmation; see tests/unit/cli/configs/test_key_commands.py",
     "rollbook config rollout": "needs connected clients; see tests/unit/cli/configs/test_rollout.py",
