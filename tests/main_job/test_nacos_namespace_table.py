@@ -26,8 +26,8 @@ from tests.support.timeouts import TIMEOUT
 
 from rollbook.model.configs import compute_md5
 from rollbook.model.identifiers import ServiceKey
-from rollbook_common.kubernetes.namespace_aliases import parse_aliases
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
+from rollbook_common.nacos.namespace_aliases import parse_aliases
 from rollbook_common.net.nacos_servers import parse_servers
 from rollbook_operator.webhook.core.injection import inject_sidecar
 

@@ -25,8 +25,8 @@ from tests.support.programs.processes import LoggedProcess, RegistryProcess
 from tests.support.timeouts import NEVER, TIMEOUT
 
 from rollbook import Client, Entry
-from rollbook_common.kubernetes.namespace_aliases import parse_aliases, resolve_nacos_namespace
 from rollbook_common.kubernetes.pods import read_environment
+from rollbook_common.nacos.namespace_aliases import parse_aliases, resolve_nacos_namespace
 
 pytestmark = pytest.mark.slow
 

@@ -19,6 +19,7 @@ import click
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, NAMESPACE_REGEX
 from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.write_target import fetch_pod_access
+from rollbook_cli.output.follow_ups import format_follow_up
 from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.api.responses import Namespaces
 from rollbook_common.program.tables import make_visible
@@ -77,7 +78,8 @@ async def reject_titles(api: ApiClient, names: Iterable[str], *, accepts_prefix:
                 if name == name.lower():
                     continue
                 raise click.UsageError(f"pods do not read namespace {name}. Use {name.lower()} instead.")
-            other = f"{ID_PREFIX}{name}" if accepts_prefix else f"`rollbook namespaces set {ID_PREFIX}{name}`"
+            create = format_follow_up(t"rollbook namespaces set {ID_PREFIX + name}")
+            other = f"{ID_PREFIX}{name}" if accepts_prefix else f"`{create}`"
             short = f" or {TITLE_PREFIX}{titles[found[0]]}" if accepts_prefix and len(found) == 1 else ""
             raise click.UsageError(
                 f"{name} is the title of a namespace, not its ID. Use {' or '.join(found)}{short} instead. "

@@ -189,7 +189,7 @@ class PruneSet:
     async def _store(self, data_id: str, old: _Part, identities: frozenset[str]) -> _Part:
         """Replace a part, or delete it if it is empty, provided that nobody else has changed it."""
         text = msgspec.json.format(msgspec.json.encode(sorted(identities)))
-        details = _SCOPE | {"description": f"Records managed by `rollbook apply --prune {self._name}`"}
+        details = _SCOPE | {"description": f"Records managed by `rollbook apply --prune` as {self._name}"}
         try:
             if identities:
                 await publish_text(self._api, data_id, text, expected_md5=old.md5, details=details)
@@ -205,7 +205,7 @@ class PruneSet:
 
     def _make_conflict_error(self) -> click.ClickException:
         return click.ClickException(
-            f"another `rollbook apply --prune {self._name}` is running or has just finished; wait for it, "
+            f"another command is applying the set {self._name} or has just finished; wait for it, "
             "then run this command again"
         )
 

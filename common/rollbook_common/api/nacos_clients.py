@@ -7,7 +7,7 @@ import msgspec
 
 from rollbook.model import EntryRef
 from rollbook.phrases import Phrase
-from rollbook_common.kubernetes.namespace_aliases import Reason
+from rollbook_common.nacos.namespace_aliases import Reason
 from rollbook_common.program.shell_commands import format_command
 
 CONNECTION_TIME: Final = 60.0

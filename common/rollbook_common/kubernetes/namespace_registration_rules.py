@@ -92,11 +92,6 @@ class NamespaceRules(NamedTuple):
             return "allowed"
         return "same_name" if by_name and KUBERNETES_NAMESPACE_REGEX.fullmatch(namespace) else "denied"
 
-    def names_namespace(self, namespace: str) -> bool:
-        """Return whether a rule names this Rollbook namespace. A wildcard names no namespace."""
-        named = {rule.registry_namespace(rule.kubernetes_namespace) for rule in self.rules}
-        return namespace in named - {patterns.WILDCARD}
-
     def allows_registration(self, kubernetes_namespace: str, key: ServiceKey) -> bool:
         return not self.rules or any(rule.allows_service(kubernetes_namespace, key) for rule in self.rules)
 

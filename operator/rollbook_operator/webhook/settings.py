@@ -9,9 +9,9 @@ from typing import Any
 from rollbook.errors import Problem, bad_value, missing_value
 from rollbook.model.identifiers import MAX_PORT
 from rollbook.net.registry_address import parse_session_url
-from rollbook_common.kubernetes.namespace_aliases import parse_aliases
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.kubernetes.trusted_cas import MAX_BUNDLE_CHARS
+from rollbook_common.nacos.namespace_aliases import parse_aliases
 from rollbook_common.net import tls
 from rollbook_common.net.nacos_servers import parse_servers
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS

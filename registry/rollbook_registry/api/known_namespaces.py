@@ -11,9 +11,11 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook.patterns import WILDCARD
 from rollbook.phrases import Phrase
 from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.kubernetes.namespace_registration_rules import KUBERNETES_NAMESPACE_REGEX
+from rollbook_common.nacos.namespace_aliases import POD_NAMESPACE
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.api.settings import ApiSettings
@@ -47,6 +49,10 @@ class KnownNamespaces:
         self.is_on_kubernetes = bool(settings.namespace_rules.rules) or settings.has_service_accounts
         self.kube_api: ApiServerClient | None = None
         self._rules = settings.namespace_rules
+        named = {rule.registry_namespace(rule.kubernetes_namespace) for rule in self._rules.rules}
+        named |= {alias.namespace for alias in settings.namespace_aliases}
+        self._named = named - {WILDCARD, POD_NAMESPACE}
+        """The namespaces that a rule or an alias leads to. A wildcard names no namespace."""
         self._catalog = catalog
         self._configs = configs
         self._services = services
@@ -67,9 +73,7 @@ class KnownNamespaces:
             if key.namespace == name:
                 return None
 
-        existing |= {
-            rule.namespace for rule in self._rules.rules if self._rules.names_namespace(rule.namespace)
-        }
+        existing |= self._named
         if name != name.lower() and await self._exists_in_kubernetes(name.lower(), client):
             existing.add(name.lower())
         visible = {each.lower(): each for each in existing if self.is_visible(each, client)}
@@ -99,11 +103,7 @@ class KnownNamespaces:
         )
 
     async def _is_known(self, name: str, client: ClientIdentity) -> bool:
-        if (
-            name == DEFAULT_NAMESPACE
-            or name in self._configs.catalog.counts
-            or self._rules.names_namespace(name)
-        ):
+        if name == DEFAULT_NAMESPACE or name in self._configs.catalog.counts or name in self._named:
             return True
         if (
             name in self._catalog.durable_records.namespaces
@@ -121,7 +121,7 @@ class KnownNamespaces:
         if access == "denied":
             return False
         has_instances = self._catalog.services.namespace_usage(name).instances > 0
-        if self._rules.names_namespace(name) or (access == "allowed" and has_instances):
+        if name in self._named or (access == "allowed" and has_instances):
             return True
         exists = await self._exists_in_kubernetes(name, client)
         # Nacos generates UUIDs as IDs, whereas people choose the names of Kubernetes namespaces.

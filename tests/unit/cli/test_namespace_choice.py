@@ -68,13 +68,14 @@ async def kube():
 def install(start, kube, run, tmp_path, monkeypatch):
     """Return a function that starts a registry on Kubernetes. The CLI uses the operator's token."""
 
-    async def install(*rules):
+    async def install(*rules, aliases=()):
         registry = await start(
             ApiServerClient(kube.url, ssl_context=None, token="own"),
             auth="kubernetes",
             nacos_auth=True,
             operator_account="rollbook/operator",
             kubernetes_namespaces=(*rules, "*=./*"),
+            nacos_namespace_aliases=aliases,
         )
         write("token", make_key().token(account="rollbook/operator"))
         monkeypatch.setenv("ROLLBOOK_AT", registry.url)
@@ -164,7 +165,8 @@ async def test_commands_reject_a_misspelled_namespace(run, install, typo):
 
 
 async def test_any_sign_of_intent_allows_the_first_write(run, install, kube):
-    await install("shop=Retail/*", "tools=*/*")
+    await install("shop=Retail/*", "tools=*/*", aliases=("tools/new=shared",))
+    await run("config put app.yaml app.yaml -n shared")
     await run("config put app.yaml app.yaml -n Retail")
     assert UNKNOWN in (await run("config put app.yaml app.yaml -n new", status=1)).stderr
     kube.namespaces.add("new")

@@ -35,6 +35,7 @@ from rollbook_common.kubernetes.namespace_users import (
     list_namespace_users,
     warn_of_shared_default,
 )
+from rollbook_common.program.shell_commands import format_command
 from rollbook_common.program.wording import format_count
 lazy from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 
@@ -152,10 +153,11 @@ async def _check_bridge_pod(kube: KubeApi, pod: dict[str, Any]) -> list[ClusterF
     try:
         report = msgspec.convert(await kube.request("GET", path, timeout=5), BridgeReport)
     except (KubeError, TimeoutError, ValueError, msgspec.ValidationError) as error:
+        forward = format_command(t"kubectl -n {namespace} port-forward {name} {port}")
+        check = format_command(t"rollbook doctor", at=f"localhost:{port}")
         advice = (
             "This check needs permission to get pods/proxy, and the API server must be able to reach the "
-            f"pod. Alternatively, run `kubectl -n {namespace} port-forward {name} {port}` and then "
-            f"`rollbook doctor --at localhost:{port}`."
+            f"pod. Alternatively, run `{forward}` and then `{check}`."
         )
         detail = f"could not be checked: {str(error) or 'the request timed out'}"
         return [("warning", f"{namespace}/{name}", detail, advice)]
@@ -169,12 +171,14 @@ def check_workloads(workloads: list[dict[str, Any]]) -> list[ClusterFinding]:
         name, namespace = metadata["name"], metadata["namespace"]
         wanted, ready = item["spec"].get("replicas", 1), item.get("status", {}).get("readyReplicas", 0)
         detail = f"version {_get_version(item)}, {ready} of {format_count(wanted, 'pod')} ready"
-        advice = f"kubectl -n {namespace} describe pods; kubectl -n {namespace} logs {item_kind(item)}/{name}"
+        workload = f"{item_kind(item)}/{name}"
+        advice = format_command(
+            t"kubectl -n {namespace} describe pods; kubectl -n {namespace} logs {workload}"
+        )
         if not wanted:
             is_essential = metadata["labels"].get("app.kubernetes.io/component") not in {"bridge", "backups"}
-            advice = (
-                f"Start it with `kubectl -n {namespace} scale {item_kind(item)}/{name} --replicas=COUNT`."
-            )
+            scale = format_command(t"kubectl -n {namespace} scale {workload} --replicas=COUNT")
+            advice = f"Start it with `{scale}`."
             findings.append(
                 ("error" if is_essential else "warning", f"{namespace}/{name}", "scaled to zero", advice)
             )

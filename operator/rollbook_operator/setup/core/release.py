@@ -9,6 +9,7 @@ import msgspec
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.kubernetes.namespace_users import NamespaceUser
 from rollbook_common.kubernetes.pods import read_environment
+from rollbook_common.program.shell_commands import format_command
 
 
 class Registry:
@@ -163,7 +164,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kubectl(self) -> str:
-        return f"kubectl --namespace {self.namespace}"
+        return format_command(t"kubectl --namespace {self.namespace}")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

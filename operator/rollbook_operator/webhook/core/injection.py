@@ -16,10 +16,10 @@ from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_A
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import encode_extra_services
-from rollbook_common.kubernetes.namespace_aliases import NamespaceAlias, format_pod_aliases
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_namespace import STARTED_IN, choose_pod_namespace
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, BUNDLE_KEY, MAX_BUNDLE_CHARS
+from rollbook_common.nacos.namespace_aliases import NamespaceAlias, format_pod_aliases
 from rollbook_common.net.nacos_servers import NacosServer
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.env_patch import append_items

@@ -6,7 +6,7 @@ from typing import Final
 
 from rollbook.errors import Problem
 from rollbook_common.api.nacos_clients import OWN_ADDRESS_ADVICE
-from rollbook_common.kubernetes.namespace_aliases import NamespaceAlias
+from rollbook_common.nacos.namespace_aliases import NamespaceAlias
 from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.api.rejected_clients import SETTINGS
 from rollbook_registry.auth.core.config_access import is_dubbo_revision

@@ -17,7 +17,7 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_client_ip, check_namespace, unmap_ipv4
 from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.kubernetes.interrupted_starts import PERIODS_FIELD
-from rollbook_common.kubernetes.namespace_aliases import parse_aliases
+from rollbook_common.nacos.namespace_aliases import parse_aliases
 from rollbook_common.net import nacos_relay as relay
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod

@@ -13,13 +13,13 @@ from rollbook.model.identifiers import (
 )
 from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem, InterruptedStart, NamespaceUse
 from rollbook_common.kubernetes.interrupted_starts import MAX_PERIODS_LENGTH, find_interrupted_start
-from rollbook_common.kubernetes.namespace_aliases import (
+from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
+from rollbook_common.nacos.namespace_aliases import (
     NamespaceAlias,
     Reason,
     Resolution,
     resolve_nacos_namespace,
 )
-from rollbook_common.kubernetes.pod_report_format import STARTED_KEY
 from rollbook_registry.api.nacos.client_kinds import find_client_kind
 from rollbook_registry.api.nacos.denial_remedies import explain_remedy, join_remedies
 from rollbook_registry.auth.audit import clean_text

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from rollbook.errors import bad_value, missing_value
 from rollbook.model.identifiers import check_namespace
-from rollbook_common.kubernetes.namespace_aliases import NamespaceAlias, parse_aliases
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
+from rollbook_common.nacos.namespace_aliases import NamespaceAlias, parse_aliases
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.auth.core.identity import PrivilegedAccounts
 from rollbook_registry.runtime.settings_group import SettingsGroup

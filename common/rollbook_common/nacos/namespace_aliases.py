@@ -13,7 +13,9 @@ from typing import Final, NamedTuple
 from rollbook.errors import bad_size, bad_value
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
 from rollbook.patterns import WILDCARD, matches_wildcards
-from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPACE
+
+POD_NAMESPACE: Final = "."
+"""Stands for the pod's own Rollbook namespace on the right side of an alias."""
 
 MAX_POD_ALIAS_LENGTH: Final = 4000
 """The limit for all the aliases of one pod, which must fit in a request header."""
@@ -55,7 +57,7 @@ def resolve_nacos_namespace(name: str, pod_namespace: str, aliases: Iterable[Nam
     """Apply the three rules to a name. The caller must spell the default Nacos namespace as ``public``."""
     for alias in aliases:
         if matches_wildcards(alias.nacos_namespace, name):
-            namespace = pod_namespace if alias.namespace == SAME_NAMESPACE else alias.namespace
+            namespace = pod_namespace if alias.namespace == POD_NAMESPACE else alias.namespace
             return Resolution(namespace, Reason.ALIAS, str(alias))
     if name == DEFAULT_NAMESPACE:
         return Resolution(pod_namespace, Reason.DEFAULT)

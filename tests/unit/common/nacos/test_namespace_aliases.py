@@ -5,7 +5,7 @@ from urllib.parse import urlencode
 import pytest
 
 from rollbook.errors import Problem
-from rollbook_common.kubernetes.namespace_aliases import (
+from rollbook_common.nacos.namespace_aliases import (
     MAX_POD_ALIAS_LENGTH,
     format_pod_aliases,
     parse_aliases,
