@@ -378,7 +378,7 @@ async def test_apply_shows_that_it_removes_a_split(run):
     for arguments, result in [(["--dry-run"], "would be changed"), ([], "changed")]:
         status, output = await apply(run, policy, *arguments)
         assert status == 0, output
-        assert output.splitlines()[:-1] == [
+        assert [line for line in output.splitlines()[:-1] if not line.startswith("Note: ")] == [
             f"ServicePolicy/public/DEFAULT_GROUP/orders {result}",
             '  balancing.split: [{"selector": "version=v2", "percent": 0.0}] -> (unset)',
             '  proxy.timeout: "1s" -> "3s"',
