@@ -19,6 +19,7 @@ webhooks:
           has(object.metadata.annotations) &&
           ('rollbook.io/configs' in object.metadata.annotations ||
           'rollbook.io/xds' in object.metadata.annotations ||
+          'rollbook.io/namespace' in object.metadata.annotations ||
           'rollbook.io/nacos-client' in object.metadata.annotations ||
           ['rollbook.io/register', 'rollbook.io/inject'].exists(key,
           key in object.metadata.annotations && object.metadata.annotations[key] == 'true'))

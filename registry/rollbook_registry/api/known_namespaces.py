@@ -1,10 +1,10 @@
 """Recognizes misspelled namespaces on Kubernetes, where no pod would ever see a write to one."""
 
 import asyncio
-import difflib
 import re
 import time
 from typing import Final
+lazy import difflib
 
 import aiohttp
 import structlog

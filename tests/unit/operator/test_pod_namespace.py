@@ -62,6 +62,7 @@ def test_a_pod_keeps_its_namespace_when_the_rules_change(annotations, rules, cho
     pod = create(annotations | chosen, rules)
     for later in (rules, OWN, NO_RULES, parse_rules("*=other/*")):
         assert choose_pod_namespace(pod, later) == expected
+    assert read_application_variables(pod).get("ROLLBOOK_POD_NAMESPACE") == chosen.get("namespace")
     if annotations is not WITHOUT_SIDECAR:
         for name in ("ROLLBOOK_NAMESPACE", "ROLLBOOK_HOME_NAMESPACE"):
             assert env_of(pod).get(name, "public") == expected
@@ -88,7 +89,16 @@ def test_the_annotation_applies_to_everything_that_the_pod_does():
         assert sidecar[f"ROLLBOOK_{name}"] == "staging"
     # The sidecar looks for the files in its own namespace.
     assert sidecar["ROLLBOOK_CONFIGS"] == "app.yaml"
+    assert application.pop("ROLLBOOK_POD_NAMESPACE") == "staging"
     assert "staging" not in str(application), "the registry decides what the application's namespace means"
+
+
+def test_the_annotation_alone_gives_the_sdk_its_namespace():
+    pod = create({"namespace": "staging"})
+    assert read_application_variables(pod) == {"ROLLBOOK_POD_NAMESPACE": "staging"}
+    assert admit(pod) == pod
+    pod["metadata"]["annotations"][NAMESPACE] = "test"
+    assert read_application_variables(admit(pod)) == {"ROLLBOOK_POD_NAMESPACE": "test"}
 
 
 def test_a_subscription_can_name_another_namespace():

@@ -18,11 +18,12 @@ from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import encode_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_namespace import STARTED_IN, choose_pod_namespace
+from rollbook_common.kubernetes.pod_service_and_ports import NAMESPACE
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, BUNDLE_KEY, MAX_BUNDLE_CHARS
 from rollbook_common.nacos.namespace_aliases import NamespaceAlias, format_pod_aliases
 from rollbook_common.net.nacos_servers import NacosServer
 from rollbook_operator.core import pod_annotations
-from rollbook_operator.core.env_patch import append_items
+from rollbook_operator.core.env_patch import append_items, append_variables
 from rollbook_operator.core.injection_obstacles import (
     DRAIN_SECRET_VARIABLE,
     InjectionObstacle,
@@ -224,7 +225,8 @@ def _inject_if_requested(
     extras, extra_problems = find_extra_services(pod, config) if config.register else ({}, [])
     config = dataclasses.replace(config, extra_services=tuple(extras.values()))
     skipped = [str(problem) for problem in extra_problems]
-    spring_patch = create_spring_patch(spec) if "spring" in config.nacos_clients else []
+    variable_patch = create_spring_patch(spec) if "spring" in config.nacos_clients else []
+    variable_patch += _create_namespace_patch(pod, config.namespace)
     if not config.has_sidecar:
         ignored = [
             f"{annotation} has no effect without a sidecar; see {pod_annotations.INJECT}"
@@ -236,8 +238,9 @@ def _inject_if_requested(
             )
             if value
         ]
+        patch = _mark_pod_without_sidecar(pod, config) if config.may_have_instances else []
         return Injection(
-            patch=_mark_pod_without_sidecar(pod, config) + spring_patch if config.may_have_instances else [],
+            patch=_merge_new_lists(patch + variable_patch),
             warnings=skipped + ignored,
             notes=tuple(ignored) if config.may_have_instances else (),
             reason="labelled" if config.may_have_instances else "not_asked_for",
@@ -252,7 +255,7 @@ def _inject_if_requested(
         except NoResourcesLeftError as error:
             obstacle = InjectionObstacle("no_room", str(error), expected=False)
         else:
-            patch = _merge_new_lists(patch + spring_patch)
+            patch = _merge_new_lists(patch + variable_patch)
             return Injection(
                 patch=patch,
                 warnings=skipped + warnings,
@@ -262,10 +265,26 @@ def _inject_if_requested(
     text = f"sidecar not injected: {obstacle.text}"
     if config.register:
         text += "; the operator will register the pod instead"
-    patch = _mark_pod_without_sidecar(pod, config) + spring_patch
+    patch = _merge_new_lists(_mark_pod_without_sidecar(pod, config) + variable_patch)
     if config.inject or config.xds or config.configs or config.nacos_clients or not obstacle.expected:
         patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
     return Injection(patch=patch, warnings=[*skipped, f"rollbook: {text}"], reason=obstacle.reason)
+
+
+def _create_namespace_patch(pod: Mapping[str, Any], namespace: str) -> list[PatchOperation]:
+    """Pass an annotated namespace to the SDK, which otherwise follows the registry's namespace rules."""
+    if NAMESPACE not in pod["metadata"]["annotations"]:
+        return []
+    variable = {"name": "ROLLBOOK_POD_NAMESPACE", "value": namespace}
+    patch: list[PatchOperation] = []
+    for index, container in enumerate((pod.get("spec") or {}).get("containers") or []):
+        path, env = f"/spec/containers/{index}", container.get("env") or []
+        position = next((n for n, each in enumerate(env) if each.get("name") == variable["name"]), None)
+        if position is None:
+            patch += append_variables(path, container, [variable])
+        elif env[position].get("value", namespace) != namespace:  # The pod is a copy of another pod.
+            patch.append({"op": "add", "path": f"{path}/env/{position}/value", "value": namespace})
+    return patch
 
 
 def _mark_pod_without_sidecar(pod: Mapping[str, Any], config: PodConfig) -> list[PatchOperation]:

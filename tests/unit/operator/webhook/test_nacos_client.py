@@ -176,7 +176,7 @@ def nacos_variables(pod):
 
 def admit_with_variables(kinds, own):
     app = {"name": "app", "env": [{"name": name, "value": value} for name, value in own.items()]}
-    return admit(kinds, {"rollbook.io/namespace": "shop"}, spec__containers=[app])
+    return admit(kinds, spec__containers=[app])
 
 
 def test_clients_are_pointed_at_the_relay():
@@ -191,9 +191,9 @@ def test_clients_are_pointed_at_the_relay():
     assert result.warnings == inject_sidecar(pod, SETTINGS, "another").warnings == []
 
 
-def test_the_namespace_annotation_changes_none_of_the_variables_of_the_application():
+def test_the_namespace_annotation_changes_none_of_the_nacos_variables_of_the_application():
     pod, _ = admit("spring,dubbo", {"rollbook.io/namespace": "shop"})
-    assert variables(pod) == variables(admit("spring,dubbo")[0])
+    assert variables(pod) == variables(admit("spring,dubbo")[0]) | {"ROLLBOOK_POD_NAMESPACE": "shop"}
 
 
 def test_other_clients_get_only_the_relay():
