@@ -207,7 +207,9 @@ class ConfigArchive:
         self._is_project, self._given_group = is_project and old_metadata is None, group
         found: _Found = {}
         if metadata is not None:
-            self._add_listed_files(found, files, metadata)
+            missing = self._add_listed_files(found, files, metadata)
+            unlisted = (name for name in files if name not in clutter and not is_documentation(name))
+            _check_not_garbled(metadata, missing, unlisted)
         # Also import files that someone added to the archive by hand without updating the metadata.
         for name, file in files.items():
             if name not in clutter:
@@ -353,8 +355,11 @@ class ConfigArchive:
         except ValueError as error:
             raise _make_metadata_problem(file, str(error)) from None
 
-    def _add_listed_files(self, found: _Found, files: dict[str, SourceFile], metadata: SourceFile) -> None:
-        """Move the files that the metadata lists from ``files`` to ``found``."""
+    def _add_listed_files(
+        self, found: _Found, files: dict[str, SourceFile], metadata: SourceFile
+    ) -> list[str]:
+        """Move the files that the metadata lists from ``files`` to ``found``. Return the missing names."""
+        missing = []
         # macOS decomposes accented letters in file names, so the spelling in the metadata takes precedence.
         spellings = {normalize_name(name): name for name in files if not name.isascii()}
         for number, item in enumerate(self._parse_metadata(metadata, parse_metadata), 1):
@@ -372,6 +377,8 @@ class ConfigArchive:
                 self._add(found, config, files.pop(name))
             else:
                 self._lose(config.name, f"{METADATA_FILE} lists it, but the file is missing")
+                missing.append(config.name)
+        return missing
 
     def _parse_item(self, item: dict[str, str]) -> ArchivedConfig:
         known: dict[str, Any] = {field: item.pop(key, "") for field, key in _METADATA_NAMES.items()}
@@ -398,6 +405,9 @@ class ConfigArchive:
             if key in apps and config.app in {"", apps[key]}:
                 found[name] = config._replace(app=apps[key]), file
                 unused.pop(key, None)
+        # The legacy metadata omits some configurations, so suspect only names whose encoding was guessed.
+        guessed = (c.name for c, file in found.values() if file.note and _format_old_key(c) not in apps)
+        _check_not_garbled(metadata, unused, guessed)
         for key in unused:
             self._lose(key, f"this application name in {OLD_METADATA_FILE} matches no imported file")
 
@@ -409,6 +419,20 @@ def _make_metadata_problem(file: SourceFile, reason: str) -> Problem:
     # Importing without the metadata is not an option, because encrypted content is useless without its key.
     detail = f"cannot read {file.name}: {reason}. Correct the file, or remove it to import without metadata"
     return Problem("bad_value", detail, field="file", subject=file.name)
+
+
+def _check_not_garbled(metadata: SourceFile, missing: Iterable[str], unlisted: Iterable[str]) -> None:
+    """Reject an export in which a non-ASCII name of the metadata has apparently turned into another name."""
+    expected = next((name for name in missing if not name.isascii()), None)
+    actual = next((name for name in unlisted if not name.isascii()), None)
+    if expected and actual:
+        raise Problem(
+            "bad_value",
+            f"the file names do not match {metadata.name}: it lists {expected!r}, which is missing, but not "
+            f"{actual!r}. The names were probably garbled by a wrong encoding. Import the original export, "
+            "create the archive again with UTF-8 names, or correct the metadata if you renamed a file",
+            field="file",
+        )
 
 
 def _compose(name: str) -> str:

@@ -17,7 +17,7 @@ from typing import BinaryIO, Final
 lazy import charset_normalizer
 
 from rollbook.errors import Problem
-from rollbook_common.configs.archive_files import ArchiveLimits, SourceFile
+from rollbook_common.configs.archive_files import ArchiveLimits, SourceFile, normalize_name
 
 _ENTRY_SIGNATURE: Final = b"PK\x01\x02"
 _END_SIGNATURE: Final = b"PK\x05\x06"
@@ -26,9 +26,9 @@ _MAX_END_RECORD_BYTES: Final = _MIN_END_RECORD_BYTES + 65_536
 """Maximum size of a zip file's end record, including its comment. Reads up to this size are not checked."""
 _ENCRYPTED_FLAG: Final = 0x1
 _UTF_8_FLAG: Final = 0x800
-_WINDOWS: Final = 0
 
 _NAME_ENCODINGS: Final = {"utf_8": "UTF-8", "gb18030": "GBK"}
+_ALPHABETIC_CODE_PAGES: Final = range(1250, 1259)
 
 _ENTRIES_PER_FILE: Final = 4
 """Folders have entries of their own, and macOS adds a second entry for each file and folder."""
@@ -82,7 +82,7 @@ def iter_zip_files(file: BinaryIO, limits: ArchiveLimits) -> Iterator[SourceFile
 def _decode_names(entries: list[zipfile.ZipInfo]) -> tuple[dict[zipfile.ZipInfo, str], str]:
     """Decode the names that do not declare their encoding, and return them with a note for the user.
 
-    macOS and Linux write UTF-8 without declaring it, and Chinese Windows writes GBK. ``zipfile`` reads both
+    Many tools write UTF-8 without declaring it, and Chinese Windows writes GBK. ``zipfile`` reads both
     as code page 437. The encoding has to be guessed, so the note shows an example of the result.
     """
     # On Windows, ``zipfile`` replaces backslashes in ``filename``. A GBK character can contain the same byte
@@ -94,16 +94,26 @@ def _decode_names(entries: list[zipfile.ZipInfo]) -> tuple[dict[zipfile.ZipInfo,
     }
     if not raw_names:
         return {}, ""
-    # A few short names in GBK, such as 系统, are also valid UTF-8. Windows tools always declare UTF-8
-    # when they use it, so an undeclared name from Windows is read as GBK.
-    is_from_windows = all(entry.create_system == _WINDOWS for entry in raw_names)
-    encodings = ["gb18030"] if is_from_windows else list(_NAME_ENCODINGS)
-    best = charset_normalizer.from_bytes(b"\n".join(raw_names.values()), cp_isolation=encodings).best()
+    sample = b"\n".join(raw_names.values())
+    encodings = ["gb18030"] if _is_utf8_by_accident(sample) else list(_NAME_ENCODINGS)
+    best = charset_normalizer.from_bytes(sample, cp_isolation=encodings).best()
     if best is None:
         raise _make_problem("its file names are neither UTF-8 nor GBK; create it again with UTF-8 names")
     names = {entry: raw.decode(best.encoding) for entry, raw in raw_names.items()}
     example = next(iter(names.values()))
     return names, f"file names such as {example!r} were read as {_NAME_ENCODINGS[best.encoding]}"
+
+
+def _is_utf8_by_accident(names: bytes) -> bool:
+    """Return whether these are common Chinese characters in GBK, although they are also valid UTF-8.
+
+    The library prefers UTF-8 for any valid input, but a few short words, such as 系统, are valid UTF-8 too.
+    They turn into two-byte characters that belong to no common alphabet.
+    """
+    text = normalize_name(names.decode(errors="replace"))
+    if max(text) > "\u07ff" or "\ufffd" in names.decode("gb2312", "replace"):
+        return False
+    return all(len(text.encode(f"cp{page}", "ignore")) < len(text) for page in _ALPHABETIC_CODE_PAGES)
 
 
 def _open_zip(file: BinaryIO, limits: ArchiveLimits) -> zipfile.ZipFile:

@@ -59,6 +59,22 @@ def test_names_that_are_also_valid_utf8_follow_the_other_names():
     assert list(read_all(make_zip([(make_entry(name, "gbk"), "a") for name in names]))) == names
 
 
+@pytest.mark.parametrize("word", ["订单", "中文", "系统", "公共配置", "café", "база"])
+def test_a_name_in_utf8_that_claims_ms_dos_is_read_as_utf8(word):
+    entry = make_entry(f"G/{word}.yaml", "utf-8")
+    entry.create_system = 0
+    assert list(read_all(make_zip([(entry, "a")]))) == [f"G/{word}.yaml"]
+
+
+@pytest.mark.parametrize(
+    "metadata",
+    [(".metadata.yml", "metadata:\n- {group: G, dataId: 訂單.yaml}"), (".meta.yml", "G.訂單~yaml.app=shop")],
+)
+def test_names_that_contradict_the_metadata_are_not_imported(metadata):
+    with pytest.raises(Problem, match=r"file names do not match .* wrong encoding"):
+        ConfigArchive(make_zip([(make_entry("G/訂單.yaml", "big5"), "a"), metadata]))
+
+
 @pytest.mark.parametrize("name", ["G/Größe.yaml", "G/café.yaml"])
 def test_names_in_another_code_page_are_rejected(name):
     with pytest.raises(Problem, match="neither UTF-8 nor GBK"):
