@@ -12,7 +12,13 @@ import click
 
 from rollbook.model.config_responses import Proposal
 from rollbook_cli.configs.changed_lines import reveal_option
-from rollbook_cli.configs.content import STANDARD_INPUT, data_id_argument, note_option, read_text_argument
+from rollbook_cli.configs.content import (
+    STANDARD_INPUT,
+    base_version_option,
+    data_id_argument,
+    note_option,
+    read_text_argument,
+)
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.configs.proposals import describe_outdated, etag_option, proposal_url_path, review_proposal
 from rollbook_cli.configs.rollout_release import RolloutRelease
@@ -102,6 +108,7 @@ def _interrupt_on_termination() -> Iterator[None]:
 )
 @click.option("--proposal", is_flag=True, help="Roll out the pending proposal instead of FILE.")
 @etag_option
+@base_version_option
 @note_option
 @click.option(
     "--output",
@@ -125,6 +132,7 @@ async def roll_out_config(
     force: bool,
     proposal: bool,
     etag: str | None,
+    base_version: int | None,
     note: str | None,
     output: str,
 ) -> None:
@@ -136,24 +144,27 @@ async def roll_out_config(
 
     A step passes only if its clients stay connected and healthy for the whole pause. Otherwise, the command
     stops the gray release and exits with 1. `rollbook config gray stop` ends the rollout from anywhere. After
-    Ctrl-C or SIGTERM, the release stays at its last step, and the same command resumes it.
+    Ctrl-C or SIGTERM, the release stays at its last step, and the same command resumes it, unless that
+    would undo a version that someone has published in the meantime.
     """
     if proposal:
         if file is not None:
             raise click.UsageError("FILE cannot be combined with --proposal")
+        if base_version is not None:
+            raise click.UsageError("--base-version cannot be combined with --proposal; propose again instead")
         etag = await review_proposal(api, data_id, etag, "Roll out")
         pending = await api.fetch_json(proposal_url_path(data_id), Proposal)
         # If the ETags differ, this is not the proposal that the user reviewed, so its base version is
         # irrelevant. The rollout detects that case later and fails with its own error message.
         if pending.etag == etag and pending.base_version != pending.current_version:
             raise click.ClickException(describe_outdated(pending))
-        text = pending.content.encode()
+        text, base_version = pending.content.encode(), pending.base_version
     elif etag is not None:
         raise click.UsageError("--etag requires --proposal")
     else:
         text = read_text_argument(STANDARD_INPUT if file is None else file)
     options = RolloutOptions(steps, pause, timeout, require_evidence or "", force=force, new_pods=new_pods)
-    release = RolloutRelease(api, data_id, text, options, etag=etag, note=note)
+    release = RolloutRelease(api, data_id, text, options, etag=etag, note=note, base_version=base_version)
     with _interrupt_on_termination():
         result = await _run_and_print(release, options, output=output)
     if result["failure"]:

@@ -30,7 +30,7 @@ from rollbook.model.configs import (
     make_precondition,
 )
 from rollbook.net.http_client import config_url_path
-from rollbook_cli.configs.content import warn_of_syntax_error
+from rollbook_cli.configs.content import make_base_query, warn_of_syntax_error
 from rollbook_cli.configs.kept_clients import format_stop_command, make_key
 from rollbook_cli.connection.api_client import ApiClient, RefusedError, UnreachableError
 from rollbook_common.configs.syntax import describe_breakage
@@ -63,6 +63,7 @@ class RolloutRelease:
         *,
         etag: str | None,
         note: str | None,
+        base_version: int | None,
     ) -> None:
         self._api, self._path, self._options = api, config_url_path(data_id), options
         self.data_id, self.text, self.etag = data_id, text, etag
@@ -70,6 +71,7 @@ class RolloutRelease:
         # ignore the expiry.
         self._login_expires = api.token_expires if api.token_expires > time.time() else math.inf
         self._note = {"note": note} if note else {}
+        self._base = make_base_query(base_version)
         self.stop_command = format_stop_command(make_key(api, data_id), BETA)
         self._replaced_md5, self.version = "", 0
         self.md5 = compute_md5(text)
@@ -190,7 +192,7 @@ class RolloutRelease:
     async def extend(self, targets: list[str], _percent: float, /) -> None:
         if self.beta is None:
             self._check_login_lasts(len(self._options.steps) * self._options.pause)
-        query = make_gray_query(targets) | self._note
+        query = make_gray_query(targets) | self._note | self._base
         headers = self._require_own_release() | self._marker
         if self.etag is not None:
             proposal = await self._send("GET", "/proposal", Proposal)

@@ -98,7 +98,7 @@ class ContentSearch:
     async def _find_lines(self, term: SearchTerm, config: StoredConfig) -> tuple[list[MatchingLine], bool]:
         """Return the matching lines, and whether the search was complete. A syntax error can hide keys."""
         content, cache = config.content, self._center.key_indexes
-        config_type = select_format(config.key.config.data_id, self._center.catalog.find_type(config))
+        config_type = select_format(config.key.config.data_id, config.record.type)
         index = None
         if term.needs_index(content, config_type):
             if (index := cache.find(config, config_type)) is None:

@@ -18,6 +18,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
+import msgspec
+
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook_common.program.pausable_computations import Steps, finish_steps
@@ -104,6 +106,18 @@ def _list_published(versions: Mapping[str, _Version]) -> Iterable[tuple[str, _Ve
     return [(name, version) for name, version in versions.items() if name != PROPOSAL]
 
 
+def _share_regular_type(versions: Mapping[str, _Version]) -> None:
+    """Serve gray releases with the type of the regular version, which can change independently of them."""
+    regular = versions.get(FORMAL, _NO_VERSION).served
+    for _, version in _list_published(versions):
+        record = version.record
+        if version.served is not None and record is not None and record.md5 == version.content_md5:
+            if regular is not None and record.type != regular.record.type:
+                record = msgspec.structs.replace(record, type=regular.record.type)
+            if record != version.served.record:
+                version.served = version.served._replace(record=record)
+
+
 class ConfigCatalog:
     """All configurations, including their gray releases and history.
 
@@ -169,6 +183,8 @@ class ConfigCatalog:
                 self._update_proposal(key, version)
             elif self._update_served(key, version):
                 changed[config] = None
+                if len(versions := self._configs[config]) > 1:
+                    _share_regular_type(versions)
                 is_served = version.served is not None or self._is_served(config)
                 if is_served is not was_served:
                     self._count_config(config, is_served - was_served)
@@ -319,16 +335,15 @@ class ConfigCatalog:
     @staticmethod
     def _require_text(key: ConfigKey, version: _Version) -> StoredConfig | None:
         record, served = version.record, version.served
+        if record is None or not record.md5:
+            return None
         # Do not fall back to the previous content, because other replicas may already serve the new content.
-        if record is not None and record.md5 and (served is None or served.record is not record):
+        if served is None or served.record.md5 != record.md5 or served.record.version != record.version:
             raise Problem("store_unavailable", f"the content of {key} is missing or unreadable")
         return served
 
     def find_type(self, config: StoredConfig) -> str:
-        """Return the content type.
-
-        Gray releases are often published without a type, so they use the type of the regular version.
-        """
+        """Return the type in which to display a proposal or an earlier version: the regular version's."""
         formal = self.find_record(VersionKey(config.key.config))
         return (formal if formal is not None and not formal.is_deleted else config.record).type
 

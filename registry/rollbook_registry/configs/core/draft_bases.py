@@ -48,6 +48,30 @@ def choose_base_version(catalog: ConfigCatalog, key: VersionKey, stated: int | N
     return stated
 
 
+def check_rollout_is_current(catalog: ConfigCatalog, key: VersionKey, md5: str, stated: int | None) -> None:
+    """Raise 409 if a rollout repeats an unfinished attempt and would undo a version published since then.
+
+    A new regular version ends the gray release of an interrupted rollout, so the base of that attempt is
+    found only in the release's history.
+    """
+    base, current = stated, get_current_version(catalog, key.config)
+    if base is None:
+        attempt = next((old for old in catalog.history(key) if old.md5 == md5), None)
+        if attempt is None:
+            return
+        base = find_base_version(catalog, key.config, attempt)
+        if any(old.md5 == md5 and old.version > base for old in catalog.history(VersionKey(key.config))):
+            return  # The attempt was promoted, so this rollout is a deliberate return to that version.
+    if base != current:
+        raise Problem(
+            "conflict",
+            f"{key.config} has changed since version {base}, which this content is based on, so rolling it "
+            f"out would undo those changes. Merge version {current} into the content, or overwrite it with "
+            f"base_version={current} (--base-version in the CLI)",
+            field="base_version",
+        )
+
+
 def check_base_is_current(catalog: ConfigCatalog, draft: StoredConfig, stated: int | None) -> None:
     """Raise 409 if publishing a draft would undo a version that the publisher has not acknowledged."""
     key = draft.key.config

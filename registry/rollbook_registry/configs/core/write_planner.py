@@ -16,7 +16,11 @@ from rollbook.model.configs import BETA, DEFAULT_CONFIG_TYPE, ConfigKey, guess_c
 from rollbook.phrases import Phrase
 from rollbook_common.api.rollout_updates import RolloutUpdate
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
-from rollbook_registry.configs.core.draft_bases import check_base_is_current, choose_base_version
+from rollbook_registry.configs.core.draft_bases import (
+    check_base_is_current,
+    check_rollout_is_current,
+    choose_base_version,
+)
 from rollbook_registry.configs.core.gray_release_matching import MAX_GRAY_VERSIONS
 from rollbook_registry.configs.core.managed_configs import check_managing_source, check_rollout_update
 from rollbook_registry.configs.core.proposal_rules import (
@@ -83,6 +87,9 @@ class ConfigPlanner:
     ) -> WritePlan[StoredConfig]:
         """Plan a new version, and prune the history entries that have expired."""
         changes, config = self._plan_version(key, text, details, rule, author, condition)
+        # The rollout of a ConfigMap is exempt, because nobody else can publish its configurations.
+        if rule is not None and rule.is_staged and not author.source and self._find_current(key) is None:
+            check_rollout_is_current(self._catalog, key, text.md5, author.base_version)
         if changes:
             expired = self._catalog.expired_history(key, config.record.changed_at)
             changes += [ConfigHistoryChange(old, None) for old in expired[: MAX_CHANGES // 2]]
@@ -333,9 +340,13 @@ class ConfigPlanner:
         if details != NO_DETAILS:
             given = {name: v for name, v in msgspec.structs.asdict(details).items() if v is not None}
             given["type"] = given.get("type", kept.type) or DEFAULT_CONFIG_TYPE
+        regular = None if key.gray == FORMAL else self._find_current(VersionKey(key.config))
+        if regular is not None and rule is not None:
+            given["type"] = regular.record.type
         # The data key only decrypts the content that it was published with, so drop it if the content
-        # changes.
-        given.setdefault("encrypted_data_key", kept.encrypted_data_key if kept.md5 == text.md5 else "")
+        # changes. A gray release or proposal that has the regular version's content needs its key too.
+        origin = kept if regular is None or kept.md5 == text.md5 else regular.record
+        given.setdefault("encrypted_data_key", origin.encrypted_data_key if origin.md5 == text.md5 else "")
         base = None if key.gray == FORMAL else choose_base_version(self._catalog, key, author.base_version)
         return msgspec.structs.replace(
             kept,

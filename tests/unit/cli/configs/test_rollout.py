@@ -247,6 +247,30 @@ async def test_a_foreign_or_outdated_release_is_not_resumed(fleet):
     assert await fleet.read_state() == ("pool: 9", (NEW, ["127.0.1.1", "127.0.1.2"]))
 
 
+@pytest.mark.parametrize(("options", "content"), [("--base-version 2", NEW), ("", "pool: 10")])
+async def test_repeating_an_interrupted_rollout_does_not_undo_a_later_version(fleet, options, content):
+    await fleet.add()
+    step = f"{APP}/gray/beta?ips=127.0.1.1"
+    await fleet.registry.request("PUT", step, data=NEW.encode(), headers={STAGED_HEADER: "true"})
+    await fleet.write("PUT", "", "pool: 9")
+    for repeated in ("", "", "--base-version 1"):
+        await fleet.roll_out(
+            repeated, fails="Merge version 2 into the content, or overwrite it with base_version=2"
+        )
+        assert await fleet.read_state() == ("pool: 9",)
+    await fleet.roll_out(options, content)
+    assert await fleet.read_state() == (content,)
+
+
+async def test_a_finished_rollout_can_be_repeated_after_a_rollback(fleet):
+    await fleet.add()
+    await fleet.roll_out()
+    await fleet.write("PUT", "", OLD)
+    await fleet.write("PUT", "", "pool: 9")
+    await fleet.roll_out()
+    assert await fleet.read_state() == (NEW,)
+
+
 async def test_reverted_content_is_not_unchanged_while_an_interrupted_rollout_remains(fleet):
     await fleet.add()
     await fleet.write("PUT", "/gray/beta?ips=127.0.1.1", NEW)

@@ -69,24 +69,22 @@ class ConfigRequestHandlers:
                 message="config data not exist",
                 success=False,
             )
-        # A gray release takes its type from the regular version, which can change independently.
-        content_type = self._center.catalog.find_type(config)
         # A response that echoes a request ID cannot be shared. If it is large, it still goes through the
         # cache, so that it counts toward the limit on unsent bytes.
         if request.request_id and len(config.content) <= LARGE_CONTENT_BYTES:
-            return _make_query_response(config, content_type)
+            return _make_query_response(config)
         is_shared = not request.request_id and self._center.subscriptions.has_several_listeners(key)
         compress = (
             is_shared and connection.stream.accepts_gzip and len(config.content) >= MIN_COMPRESSED_BYTES
         )
 
         def encode() -> bytes:
-            response = _make_query_response(config, content_type)
+            response = _make_query_response(config)
             response.request_id = request.request_id or msgspec.UNSET
             message = messages.encode_message(response)
             return finish_steps(compress_message(message)) if compress else message
 
-        form = "grpc", content_type, compress, request.request_id or ""
+        form = "grpc", compress, request.request_id or ""
         return await self._center.encodings.encode_when_room(config, form, encode)
 
     async def handle_publish(
@@ -213,11 +211,11 @@ class ConfigRequestHandlers:
         return messages.ConfigFuzzyWatchResponse()
 
 
-def _make_query_response(config: StoredConfig, content_type: str) -> messages.ConfigQueryResponse:
+def _make_query_response(config: StoredConfig) -> messages.ConfigQueryResponse:
     return messages.ConfigQueryResponse(
         content=config.content.decode(),
         encrypted_data_key=config.record.encrypted_data_key,
-        content_type=content_type,
+        content_type=config.record.type,
         md5=config.record.md5,
         last_modified=round(config.record.changed_at * 1000),
         beta=config.key.gray == BETA,

@@ -116,21 +116,20 @@ def find_config_client(request: RequestContext, *, requested_tag: str = "") -> C
     return client if request.pod is None else request.pod.identify_config_client(client)
 
 
-def make_text_headers(config: StoredConfig, config_type: str) -> tuple[tuple[str, str], ...]:
+def make_text_headers(config: StoredConfig) -> tuple[tuple[str, str], ...]:
     record, gray = config.record, config.key.gray
-    if gray == FORMAL:
-        version_header = (ENCRYPTED_DATA_KEY_HEADER, record.encrypted_data_key)
-    elif gray == BETA:
-        version_header = ("isBeta", "true")
-    else:
-        version_header = ("tag", quote(gray.removeprefix(TAG_PREFIX), safe=""))
-    return (
-        (TYPE_HEADER, config_type),
+    headers = (
+        (TYPE_HEADER, record.type),
         ("Content-MD5", record.md5),
         *NOT_CACHED,
         ("Last-Modified", formatdate(record.changed_at, usegmt=True)),
-        version_header,
+        (ENCRYPTED_DATA_KEY_HEADER, record.encrypted_data_key),
     )
+    if gray == FORMAL:
+        return headers
+    if gray == BETA:
+        return *headers, ("isBeta", "true")
+    return *headers, ("tag", quote(gray.removeprefix(TAG_PREFIX), safe=""))
 
 
 def _wrap_content(config: StoredConfig, codec: V1Codec) -> bytes:
@@ -166,7 +165,7 @@ class ConfigHandlers:
             if len(config.content) > LARGE_CONTENT_BYTES:
                 return None
             if config.record is not last_record:
-                last_record, last_headers = config.record, make_text_headers(config, config.record.type)
+                last_record, last_headers = config.record, make_text_headers(config)
             if codec is V1_CONFIGS:
                 return HttpReply(200, config.content, content_type=TEXT, headers=last_headers)
             body = center.encodings.encode_once(config, codec, lambda: _wrap_content(config, codec))
@@ -184,7 +183,7 @@ class ConfigHandlers:
         config = await self._read_config(request)
         if config is None:
             return self._not_found_reply(request.codec)
-        codec, headers = request.codec, make_text_headers(config, self._center.catalog.find_type(config))
+        codec, headers = request.codec, make_text_headers(config)
         if codec is V1_CONFIGS:
             return HttpReply(200, config.content, content_type=TEXT, headers=headers)
         body = await self._center.encodings.encode_when_room(
@@ -201,16 +200,14 @@ class ConfigHandlers:
         config = await self._read_config(request)
         if config is None:
             return _V3_NOT_FOUND
-        codec, content_type = request.codec, self._center.catalog.find_type(config)
+        codec = request.codec
         body = await self._center.encodings.encode_when_room(
-            config,
-            ("v3", content_type),
-            lambda: codec.encode_result(self._describe_v3(config, content_type)).body,
+            config, "v3", lambda: codec.encode_result(self._describe_v3(config)).body
         )
         return codec.ok._replace(body=body)
 
     @staticmethod
-    def _describe_v3(config: StoredConfig, content_type: str) -> dict[str, Any]:
+    def _describe_v3(config: StoredConfig) -> dict[str, Any]:
         gray = config.key.gray
         return {
             "resultCode": 200,
@@ -219,7 +216,7 @@ class ConfigHandlers:
             "requestId": None,
             "content": config.content.decode(),
             "encryptedDataKey": config.record.encrypted_data_key or None,
-            "contentType": content_type,
+            "contentType": config.record.type,
             "md5": config.record.md5,
             "lastModified": round(config.record.changed_at * 1000),
             "tag": gray.removeprefix(TAG_PREFIX) if gray.startswith(TAG_PREFIX) else None,
