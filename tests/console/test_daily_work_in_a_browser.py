@@ -30,7 +30,7 @@ async def test_a_day_of_work(registry, browser, tmp_path, locale, compare, histo
         assert await find_faults(page) == []
 
     await page.goto(f"{registry.url}/console/search?q={PASSWORD[:6]}")
-    assert await page.locator("main mark").all_inner_texts() == ["••••••"] * 4
+    assert await page.locator("main mark").all_inner_texts() == ["«••••••»"] * 4
     await page.goto(f"{registry.url}/console/search?q=spring.redis.host")
     assert await page.locator("main mark").all_inner_texts() == ["host"] * 4
     await check("search")

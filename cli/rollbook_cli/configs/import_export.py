@@ -22,6 +22,7 @@ from urllib.parse import quote
 import click
 
 from rollbook.errors import Problem
+from rollbook.model.config_content_validation import check_no_mask
 from rollbook.model.config_responses import ConfigHistory, ConfigInfo
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, ConfigKey, compute_md5, guess_config_type
 from rollbook.net.http_client import config_url_path, make_scope_query
@@ -338,7 +339,7 @@ def _locate(api: ApiClient, config: ArchivedConfig) -> ConfigKey:
 
 def _read_text(archive: _Source, config: ArchivedConfig) -> bytes:
     try:
-        return archive.read_text(config)
+        return check_no_mask(archive.read_text(config), config.name)
     except ValueError as error:
         raise Problem("bad_value", f"{config.name}: {error}") from None
 

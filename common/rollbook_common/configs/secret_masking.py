@@ -10,9 +10,10 @@ import re
 from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
+from rollbook.model.config_content_validation import MASK
+
 type Span = tuple[int, int]
 
-MASK: Final = "\N{BULLET}".encode() * 6
 NEW_VALUE: Final = b" (new value)"
 MAX_STEPS: Final = 50_000
 """Maximum number of clues and values to examine in one configuration. Any remaining content is masked."""
@@ -22,9 +23,23 @@ _WINDOW: Final = 32 * 1024
 _MAX_CLUE: Final = 160
 _MARKUP: Final = {"xml", "html"}
 _CHINESE: Final = "密码|授权码|密钥|秘钥|口令|令牌".encode()
+_SLASH: Final = rb"(?:\\{0,3}/|%2f|\\u002f)"
+_BOT_URL: Final = (
+    rb"hooks\.slack(?:-gov)?\.com/[a-z]{1,16}/"
+    rb"|bot/(?:v2/)?hook/|trigger-webhook/"  # Feishu and Lark
+    rb"|webhooks/\d{8,24}/"  # Discord
+    rb"|telegram\.org/(?:file/)?bot|bot(?=\d{5,16}(?:\\?:|%3a)[\w-]{30})"
+    rb"|send\?(?:access_token|key)(?:\\?=|\\u003d)"  # DingTalk and WeCom
+    rb"|webhookb2/|office(?:365)?\.com/webhook/|sig(?:\\?=|\\u003d)(?=[\w%-]{30})"  # Teams
+    rb"|hooks/(?=[a-z0-9]{24})"  # Mattermost and Rocket.Chat
+).replace(b"/", _SLASH)
+"""The text that precedes the credential in a chat bot's URL. Most forms also match behind a proxy."""
+_BOT_CREDENTIAL: Final = re.compile(rb"((?:[\w@%.~+-]|\\?:|\\u002[fF]|\\{0,3}/){4,1024})")
 _CLUE: Final = re.compile(
     rb"(?P<name>pass|pwd|secret|token|key|credential|auth|salt|identity|[as]k(?![\w-])(?<!task|disk|mask|risk)|"
     + _CHINESE
+    + rb")|(?P<bot>"
+    + _BOT_URL
     + rb")"
     rb"|:\\?/\\?/|:thin:|:[^\s:]{1,128}@tcp\(|-----begin |bearer |eyj|akia|gh[pousr]_|glpat-|xox[abp]-|sk[-_]"
 )
@@ -125,7 +140,8 @@ def find_secrets(content: bytes, config_type: str) -> Iterator[Span]:
             values = _find_named_values(content, start, position, config_type)
         else:
             position = clue.start() + 1
-            values = _get_group(_KNOWN_FORM.match(content, clue.start()))
+            form, start = (_BOT_CREDENTIAL, clue.end()) if clue["bot"] else (_KNOWN_FORM, clue.start())
+            values = _get_group(form.match(content, start))
         for start, end in values:
             steps += 1
             for line in _LINE.finditer(
@@ -156,7 +172,8 @@ def _find_named_values(content: bytes, start: int, end: int, config_type: str) -
     if separator := _SEPARATOR.match(content, end):
         at = separator.end()
         # In <entry key="timeout"> and {"key": "timeout", "value": 1}, "key" only introduces a name.
-        is_label = words == b"key" and (config_type in _MARKUP or _NAMES_A_PAIR.match(content, at))
+        may_be_label = words == b"key" and before not in _PARAMETER
+        is_label = may_be_label and (config_type in _MARKUP or _NAMES_A_PAIR.match(content, at))
         is_section = words.endswith(b"auth") and content.startswith((b"\r", b"\n", b"{", b"["), at)
         if not (is_label or is_section):
             yield from _find_assigned_values(content, start, separator, config_type)

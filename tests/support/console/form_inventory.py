@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from tests.support.registry.logins import SECRET
 
+from rollbook.model.config_content_validation import MASK
 from rollbook_common.configs.archive import ArchivedConfig, ArchiveWriter
-from rollbook_common.configs.secret_masking import MASK
 
 
 @dataclass(frozen=True)

@@ -7,10 +7,10 @@ from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from rollbook.model.config_content_validation import MASK
 from rollbook.parsers.findings import ContentError
 from rollbook_common.configs.keys.model import Key, KeyedContent, extend_name, format_name, relax_part
 from rollbook_common.configs.keys.syntax_tree import LIST
-from rollbook_common.configs.secret_masking import MASK
 from rollbook_common.configs.text_diff import match_lines
 
 ADDED: Final = "added"

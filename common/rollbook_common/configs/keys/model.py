@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
+from rollbook.model.config_content_validation import MASK
 from rollbook.parsers.findings import (
     ContentError,
     make_depth_error,
@@ -29,7 +30,7 @@ from rollbook_common.configs.keys.syntax_tree import (
     read_json,
     read_properties,
 )
-from rollbook_common.configs.secret_masking import MASK, find_secrets
+from rollbook_common.configs.secret_masking import find_secrets
 lazy from rollbook_common.configs.keys.yaml_reader import read_yaml
 
 type Path = tuple[str | int, ...]

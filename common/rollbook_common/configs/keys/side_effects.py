@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from rollbook.model.config_content_validation import MASK
 from rollbook.phrases import Phrase
 from rollbook_common.configs.keys.model import DEFAULT_PROFILE, KeyedContent, Path, relax_part, split_name
 from rollbook_common.configs.keys.syntax_tree import Node
-from rollbook_common.configs.secret_masking import MASK
 
 type _Values = dict[Path, tuple[str, Node]]
 """The name and the value of each key, by its relaxed path."""

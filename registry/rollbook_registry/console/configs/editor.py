@@ -34,7 +34,6 @@ from rollbook.parsers.findings import Finding
 from rollbook.phrases import Phrase
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.keys.overrides import list_override_warnings
-from rollbook_common.configs.secret_masking import MASK
 from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_common.configs.text_merge import CONFLICT_END, CONFLICT_START, merge_texts
 from rollbook_registry.api.declarations.parameters import split_names
@@ -543,7 +542,6 @@ class ConfigEditor:
         if values.has_flag("remove_bom"):
             content = content.removeprefix(codecs.BOM_UTF8)
         check_config_content(content, "text")
-        _check_no_mask(content, original_text)
         catalog = self._context.center.catalog
         current, formal = catalog.find_version(target), catalog.find_version(VersionKey(key))
         details = {}
@@ -688,23 +686,6 @@ def _list_choices(listing: dict[str, Any], values: FormValues) -> list[ClientCho
         if ip
     ]
     return sorted(choices, key=lambda choice: (choice.names, choice.ip))
-
-
-def _check_no_mask(content: bytes, original: bytes) -> None:
-    """Reject content that was copied from a page on which its secrets were masked."""
-    if content.count(MASK) > original.count(MASK):
-        line = content.count(b"\n", 0, content.rfind(MASK)) + 1
-        raise Problem(
-            "bad_value",
-            Phrase(
-                "line %(line)s contains the mask %(mask)s instead of a value. Reveal the secrets "
-                "before you copy content, or use the rollbook config command to publish these "
-                "characters",
-                line=line,
-                mask=MASK.decode(),
-            ),
-            field="text",
-        )
 
 
 def _check_keeps_data_key(draft: Draft, original: StoredConfig | None) -> None:

@@ -32,7 +32,7 @@ async def test_search_prints_the_lines_and_masks_secrets(run, registry):
     found = await run("config", "search", "spring.redis.host", "-n", "title:prod")
     assert found.stdout == f"{PROD} (prod)/DEFAULT_GROUP/orders.yaml\n   292: host: redis.shop.svc\n"
     found = await run("config", "search", "-", "-A", input=f"{PASSWORD}\n")
-    assert found.stdout.count("password: ••••••") == 2
+    assert found.stdout.count("password: «••••••»") == 2
     assert "Use -A" in (await run("config", "search", "spring.redis.host", status=1)).stdout
 
 

@@ -81,7 +81,7 @@ async def test_set_explains_why_it_cannot_edit(run, name, content, message):
 async def test_replace_previews_masks_and_selects(run):
     command = "config", "replace", "-", "-", "-A"
     preview = await run(*command, "--dry-run", input=f"{PASSWORD}\nSpring-43\n")
-    assert preview.stdout.count("+     password: •••••• (new value)") == 4
+    assert preview.stdout.count("+     password: «••••••» (new value)") == 4
     refused = await run(*command, "-y", input=f"{PASSWORD}\nSpring #43\n", status=1)
     assert "would not be read as written" in refused.stderr
     assert await read(run) == make_yaml()

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from tests.support.registry.tables import for_each
 
-from rollbook_common.configs.secret_masking import MASK
+from rollbook.model.config_content_validation import MASK
 from rollbook_common.configs.text_diff import make_config_diff
 
 OLD = "password: hunter1\nport: 1\ntoken: hunter2\n"
@@ -82,7 +82,7 @@ async def test_a_change_of_only_the_line_endings_is_a_masked_difference(run):
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])
 def test_swapped_secrets_are_shown_as_a_change(line_end):
     swapped = "password: hunter2\nport: 1\ntoken: hunter1\n".replace("\n", line_end)
-    assert "\n-password: ••••••\n+password: ••••••\n port: 1\n" in make_diff(OLD, swapped)
+    assert "\n-password: «••••••»\n+password: «••••••»\n port: 1\n" in make_diff(OLD, swapped)
 
 
 def test_a_secret_is_masked_if_its_name_is_outside_the_hunk():

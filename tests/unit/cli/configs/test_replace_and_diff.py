@@ -77,7 +77,7 @@ async def test_escaped_occurrences_are_found_and_named(run):
     await run("config", "put", "secret.properties", input="password=DB\\:3306\n")
     found = (await run("config", "search", "db:3306")).stdout
     assert "2: url=DB\\:3306/a\n" in found
-    assert "1: password=••••••\n" in found
+    assert "1: password=«••••••»\n" in found
     for option in ("--dry-run", "--force"):
         result = await run("config", "replace", "DB:3306", "pg:5432", "-y", option, status=1)
         assert "java.properties: line 2 contains the string in an escaped form" in result.stderr

@@ -128,7 +128,7 @@ def test_secrets_are_masked_in_names_and_values(config_type, content):
 
 def test_an_alias_of_a_secret_is_masked():
     source = "a: &shared hunter2\npassword: *shared\n"
-    assert list_differences(source, "a: hunter2\npassword: x\n") == [("password", "••••••", "••••••")]
+    assert list_differences(source, "a: hunter2\npassword: x\n") == [("password", "«••••••»", "«••••••»")]
 
 
 @pytest.mark.parametrize(

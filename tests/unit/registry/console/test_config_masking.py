@@ -7,8 +7,9 @@ from unittest.mock import Mock
 import pytest
 from tests.support.programs.cpu_time import assert_linear_time
 
+from rollbook.model.config_content_validation import MASK
 from rollbook_common.configs import secret_masking as masking
-from rollbook_common.configs.secret_masking import MASK, mask_secrets
+from rollbook_common.configs.secret_masking import mask_secrets
 from rollbook_registry.console.text import highlighting
 from rollbook_registry.console.text.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
 from rollbook_registry.console.views.config_text import compare_texts
@@ -102,10 +103,50 @@ def test_secrets_are_masked_and_lines_keep_their_numbers(kind, text):
     assert (masked.count("visible"), masked.count("\n")) == (text.count("visible"), text.count("\n")), masked
 
 
+TOKEN = "S3aB-" * 7
+BOT_URLS = [
+    f"hooks.slack.com/services/T01/B01/{TOKEN}",
+    f"hooks.slack.com/triggers/T01/123/{TOKEN}",
+    f"open.feishu.cn/open-apis/bot/v2/hook/{TOKEN}",
+    f"open.larksuite.com/open-apis/bot/hook/{TOKEN}",
+    f"www.feishu.cn/flow/api/trigger-webhook/{TOKEN}",
+    f"discord.com/api/v10/webhooks/123456789012345678/{TOKEN}",
+    f"api.telegram.org/bot123456:{TOKEN}/sendMessage",
+    f"proxy.example/bot123456:{TOKEN}",
+    f"oapi.dingtalk.com/robot/send?access_token={TOKEN}",
+    f"qyapi.weixin.qq.com/cgi-bin/webhook/send?key={TOKEN}",
+    f"shop.webhook.office.com/webhookb2/a-1@b-2/IncomingWebhook/{TOKEN}/c-3",
+    f"a.logic.azure.com:443/workflows/1/triggers/manual/paths/invoke?sv=1.0&sig={TOKEN}",
+    f"chat.example/hooks/{'s3' * 13}",
+]
+
+
+@pytest.mark.parametrize("url", BOT_URLS)
+def test_the_credential_in_the_url_of_a_chat_bot_is_masked(url):
+    url = f"https://{url}"
+    for kind, template, written in [
+        ("yaml", "alerts: URL\nb: visible", url),
+        ("yaml", "alerts:\n  - 'URL'\nb: visible", url),
+        ("properties", "alerts=URL\nb=visible", url.replace(":", r"\:").replace("=", r"\=")),
+        ("json", '{"alerts": "URL", "b": "visible"}', url.replace("/", r"\/")),
+        ("json", '{"alerts": "URL", "b": "visible"}', url.replace("=", r"\u003d").replace("&", r"\u0026")),
+        ("json", r'{"a": "{\"alerts\": \"URL\"}", "b": "visible"}', url.replace("/", r"\\\/")),
+        ("toml", 'alerts = ["URL", "visible"]', url),
+        ("xml", "<alerts>URL</alerts><b>visible</b>", url.replace("&", "&amp;")),
+        ("html", '<a href="URL">visible</a>', url),
+        ("text", "curl URL visible", url),
+    ]:
+        masked = mask_secrets(template.replace("URL", written).encode(), kind).decode()
+        assert ("s3" in masked.lower(), "visible" in masked, url[8:11] in masked) == (False, True, True), (
+            masked
+        )
+
+
 def test_ordinary_values_are_not_masked():
     text = (
         b"token-ttl: 30\nmax_tokens: 5\nkey-serializer: a\nprimary-key: id\nauthor: ann\nbypass: a\n"
         b"url: http://host:80/a?to=b@c\npassword: ${DB_PASSWORD}\nsecret: ''\nauth: true\n"
+        b"a: https://shop.example/api/webhooks/payment-notifications\nb: https://hooks.slack.com/services/${A}\n"
         b"monkey: a\n# Keep the key safe\ndsn: <user>:<password>@host\nauth:\n  mode: basic\n"
     )
     assert mask_secrets(text, "yaml") == text

@@ -125,9 +125,9 @@ async def search(registry, text, **options):
         ("a.yml", "a:\n  max-size: 1\nb: @x@\n", "a.maxSize", [(2, "", "max-size", ": 1")]),
         ("a.yml", "a: {b: 1}\n---\nc: ${a.b}", "a.b", [(1, "a: {", "b", ": 1}"), (3, "c: ${", "a.b", "}")]),
         ("no-extension", "a:\n  b: 1\n", "a.b", [(2, "", "b", ": 1")]),
-        ("a.json", '{"pwd":"x","a":{"b":1}}', "a.b", [(1, '{"pwd":"••••••","a":{"', "b", '":1}}')]),
+        ("a.json", '{"pwd":"x","a":{"b":1}}', "a.b", [(1, '{"pwd":"«••••••»","a":{"', "b", '":1}}')]),
         ("a.properties", "a[0].max_size=1", "a.max-size", [(1, "", "a[0].max_size", "=1")]),
-        ("a.properties", "password=hunter2", "nter", [(1, "password=", "••••••", "")]),
+        ("a.properties", "password=hunter2", "nter", [(1, "password=", "«••••••»", "")]),
     ],
 )
 async def test_a_search_finds_keys_and_secrets(registry, name, content, text, expected):
@@ -181,6 +181,6 @@ async def test_keys_are_compared_without_revealing_a_secret(registry, ann):
     await put(registry, "a: [", "app.yaml?namespace=test")
     await put(registry, "a: 1", "app.yaml")
     page = await ann.open("/console/configs/compare?from=test&to=public")
-    assert re.findall(r'"Key"><code>(.*?)</code>', page) == ["pem", "••••••", "b"]
+    assert re.findall(r'"Key"><code>(.*?)</code>', page) == ["pem", "«••••••»", "b"]
     assert "MIIEow" not in page
     assert "Only the lines are compared, because the content in test cannot be parsed: line 1" in page
