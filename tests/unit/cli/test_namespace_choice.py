@@ -41,7 +41,7 @@ def list_configs(registry):
 @pytest.fixture
 def run(cli, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("ROLLBOOK_HOME_NAMESPACE", raising=False)
+    monkeypatch.delenv("ROLLBOOK_NAMESPACE", raising=False)
     write("app.yaml", "a: 1")
 
     async def run(line, **options):
@@ -68,13 +68,14 @@ async def kube():
 def install(start, kube, run, tmp_path, monkeypatch):
     """Return a function that starts a registry on Kubernetes. The CLI uses the operator's token."""
 
-    async def install(*rules):
+    async def install(*rules, aliases=()):
         registry = await start(
             ApiServerClient(kube.url, ssl_context=None, token="own"),
             auth="kubernetes",
             nacos_auth=True,
             operator_account="rollbook/operator",
             kubernetes_namespaces=(*rules, "*=./*"),
+            nacos_namespace_aliases=aliases,
         )
         write("token", make_key().token(account="rollbook/operator"))
         monkeypatch.setenv("ROLLBOOK_AT", registry.url)
@@ -112,7 +113,7 @@ async def test_a_selected_namespace_does_not_move_a_full_export(run, plain, monk
         monkeypatch.delenv("ROLLBOOK_AT")
         await run(f"login {plain.url} -n prod")
     else:
-        monkeypatch.setenv("ROLLBOOK_HOME_NAMESPACE", "prod")
+        monkeypatch.setenv("ROLLBOOK_NAMESPACE", "prod")
     exported = (await run("export -A --configs")).stdout
     assert "No changes: 4 records" in (await run("apply -f -", input=exported)).stdout
 
@@ -126,7 +127,7 @@ async def test_the_manual_moves_an_environment(run, install):
 
 async def test_pruning_stays_within_the_namespace_option(run, plain):
     manifest = HEAD + "kind: Configuration\nspec: {dataId: a, text: a, namespace: %s}"
-    selected = {"ROLLBOOK_HOME_NAMESPACE": "staging"}
+    selected = {"ROLLBOOK_NAMESPACE": "staging"}
     await run("apply --prune all -f -", input=manifest % "prod", env=selected)
     result = await run("apply --prune all -n staging -f -", input=manifest % "staging", status=1)
     assert "from namespace prod" in result.stderr
@@ -164,7 +165,8 @@ async def test_commands_reject_a_misspelled_namespace(run, install, typo):
 
 
 async def test_any_sign_of_intent_allows_the_first_write(run, install, kube):
-    await install("shop=Retail/*", "tools=*/*")
+    await install("shop=Retail/*", "tools=*/*", aliases=("tools/new=shared",))
+    await run("config put app.yaml app.yaml -n shared")
     await run("config put app.yaml app.yaml -n Retail")
     assert UNKNOWN in (await run("config put app.yaml app.yaml -n new", status=1)).stderr
     kube.namespaces.add("new")
@@ -269,7 +271,7 @@ async def test_an_import_maps_namespaces(run, install):
         assert expected in (await run(f"config import -y {line}", status=status)).stderr, line
     assert list_configs(registry) == {"prod/app.yaml"}
     await run(f"config import -y prod.zip {mapping} prod=staging")
-    selected = {"ROLLBOOK_HOME_NAMESPACE": "staging"}
+    selected = {"ROLLBOOK_NAMESPACE": "staging"}
     await run(f"config import -y all.sql {mapping} prod=prod {mapping} public=public", env=selected)
     imported = {"staging/app.yaml", f"prod/{ID}", "public/default", "dev/dev"}
     assert list_configs(registry) == {"prod/app.yaml", *imported}
