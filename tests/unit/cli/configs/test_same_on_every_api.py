@@ -45,7 +45,7 @@ async def test_no_api_or_command_publishes_a_mask(registry, grpc, cli, tmp_path)
         "apiVersion": "rollbook.io/v1alpha1",
         "kind": "Configuration",
         "metadata": {"name": "app"},
-        "spec": {"text": masked},
+        "spec": {"dataId": "app", "text": masked},
     }
 
     responses = [
