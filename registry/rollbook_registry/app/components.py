@@ -98,11 +98,6 @@ class RegistryComponents:
         self.backups = _make_backup_monitor(settings)
         self.auth_records = AuthRecords()
         self.record_service.listeners.append(self.auth_records.apply_changes)
-        self.service_access = ServiceAccess(
-            settings, self.record_service.check_records_known, serves_nacos_http=settings.serves_nacos_http
-        )
-        self.record_service.listeners.append(self.service_access.apply_changes)
-        self.service_access.change_listeners.append(self.registry.subscriptions.recheck_access)
         self.configs = ConfigCenter(
             settings,
             self.record_service,
@@ -110,6 +105,14 @@ class RegistryComponents:
             wall=time.time,
             metrics=metrics,
         )
+        self.service_access = ServiceAccess(
+            settings,
+            self.configs.access,
+            self.record_service.check_records_known,
+            serves_nacos_http=settings.serves_nacos_http,
+        )
+        self.record_service.listeners.append(self.service_access.apply_changes)
+        self.service_access.change_listeners.append(self.registry.subscriptions.recheck_access)
         is_data_dir_temporary = is_on_empty_dir(settings.data_dir)
         self.api = ApiContext(
             registry=self.registry,

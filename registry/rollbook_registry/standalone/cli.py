@@ -71,6 +71,7 @@ def main(options: tuple[str, ...]) -> None:
         groups=OPTION_GROUPS,
         check_files=functools.partial(_check_files, nacos),
     )(functools.partial(_run, nacos, username))
+    next(option for option in command.params if option.name == "auth").default = "none"
     command(_drop_nacos_command(command, options))
 
 
@@ -97,8 +98,14 @@ def _check_files(nacos: environment.NacosEnvironment, settings: StandaloneSettin
     file_checks.check_files(dataclasses.replace(settings, nacos_admin_password_file=None))
 
 
+def _is_protected(nacos: environment.NacosEnvironment) -> bool:
+    """Return whether nobody has turned logins on or off, in either the Nacos settings or Rollbook's."""
+    sources = set(map(click.get_current_context().get_parameter_source, ("auth", "nacos_auth")))
+    return sources == {click.core.ParameterSource.DEFAULT} and not nacos.has_login_choice
+
+
 def _print_warnings(nacos: environment.NacosEnvironment, settings: StandaloneSettings, password: str) -> None:
-    for warning in environment.find_warnings(nacos, settings, password):
+    for warning in environment.find_warnings(nacos, settings, password, is_protected=_is_protected(nacos)):
         click.echo(f"Warning: {warning}")
 
 
@@ -126,7 +133,11 @@ def _run(nacos: environment.NacosEnvironment, username: str, settings: Standalon
     serve(
         settings,
         functools.partial(
-            StandaloneServer, username=username, password=password, console_port=nacos.console_port
+            StandaloneServer,
+            username=username,
+            password=password,
+            console_port=nacos.console_port,
+            is_protected=_is_protected(nacos),
         ),
     )
 

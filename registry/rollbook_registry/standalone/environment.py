@@ -14,6 +14,7 @@ from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.first_administrator import read_password_file
 from rollbook_registry.standalone.nacos_properties import Property, normalize, read_properties
+from rollbook_registry.transport.protected_mode import LOGIN_CHOICE
 
 PASSWORD_VARIABLE: Final = "ROLLBOOK_NACOS_ADMIN_PASSWORD"  # noqa: S105  # a variable name, not a secret
 USERNAME_VARIABLE: Final = "ROLLBOOK_NACOS_ADMIN_USERNAME"
@@ -50,6 +51,9 @@ class NacosEnvironment:
         self.properties = read_properties(variables, home, command)
         self.console_port = self.read_port(_CONSOLE_PORT, default=8080)
         self.login_request = self._find_login_request()
+        self.has_login_choice = any(
+            each.value and not each.is_fallback for each in self.find(*LOGIN_VARIABLES)
+        )
 
     def find(self, *names: str) -> list[Property]:
         """Return the properties that have one of these names, in descending order of precedence."""
@@ -114,16 +118,20 @@ def choose_defaults(nacos: NacosEnvironment) -> dict[str, str]:
     http_port = nacos.read_port("ROLLBOOK_HTTP_PORT", default=nacos.read_port(*_PORT, default=8848))
     paths = nacos.find(*_CONTEXT_PATH)
     context_path = {"ROLLBOOK_NACOS_CONTEXT_PATH": paths[0].value or "/"} if paths else {}
-    return context_path | {
-        "ROLLBOOK_HOST": "0.0.0.0",  # noqa: S104  # other containers must be able to connect
-        "ROLLBOOK_HTTP_PORT": str(http_port),
-        "ROLLBOOK_GRPC_PORT": str(http_port + GRPC_PORT_OFFSET),
-        # A subdirectory leaves the volume's owner, and any data from Nacos, untouched.
-        "ROLLBOOK_DATA_DIR": str(nacos.home / "data/rollbook"),
-        "ROLLBOOK_AUTH": "users" if nacos.login_request else "none",
-        "ROLLBOOK_LOG_LEVEL": "warning",
-        "ROLLBOOK_LOG_FORMAT": "console",
-    }
+    logins = {"ROLLBOOK_AUTH": "users"} if nacos.login_request else {}
+    return (
+        context_path
+        | logins
+        | {
+            "ROLLBOOK_HOST": "0.0.0.0",  # noqa: S104  # other containers must be able to connect
+            "ROLLBOOK_HTTP_PORT": str(http_port),
+            "ROLLBOOK_GRPC_PORT": str(http_port + GRPC_PORT_OFFSET),
+            # A subdirectory leaves the volume's owner, and any data from Nacos, untouched.
+            "ROLLBOOK_DATA_DIR": str(nacos.home / "data/rollbook"),
+            "ROLLBOOK_LOG_LEVEL": "warning",
+            "ROLLBOOK_LOG_FORMAT": "console",
+        }
+    )
 
 
 def choose_password(nacos: NacosEnvironment, settings: RegistrySettings) -> str:
@@ -175,13 +183,20 @@ def _is_ignored(found: Property, settings: RegistrySettings) -> bool:  # noqa: P
     return found.key != normalize(_CONSOLE_PORT) and not _DATABASE_VARIABLE.fullmatch(found.name)
 
 
-def find_warnings(nacos: NacosEnvironment, settings: RegistrySettings, password: str) -> Iterator[str]:
+def find_warnings(
+    nacos: NacosEnvironment, settings: RegistrySettings, password: str, *, is_protected: bool
+) -> Iterator[str]:
     """Yield warnings about insecure settings and about the properties and data that Rollbook ignores."""
     ignored = [each for each in nacos.properties if _is_ignored(each, settings)]
     for source, group in itertools.groupby(ignored, lambda each: each.source or "the environment"):
         # The values are omitted, because they can be secrets.
         yield f"These Nacos settings in {source} have no effect: {', '.join(each.name for each in group)}."
-    if not password:
+    if is_protected:
+        yield (
+            "Logins are off, so any client with a private address can read and change all data, and clients "
+            f"with public addresses are rejected. {LOGIN_CHOICE}"
+        )
+    elif not password:
         yield (
             "Logins are off, so anyone who can reach this container can read and change all data. To require "
             f"logins, set NACOS_AUTH_ENABLE=true and set {PASSWORD_VARIABLE} to a password."

@@ -27,6 +27,8 @@ class Property(NamedTuple):
     value: str
     source: str = ""
     """The file or the Java variable that contains the property. It is empty for a plain variable."""
+    is_fallback: bool = False
+    """Whether the value is only the default of a placeholder, as in ``${NACOS_AUTH_ENABLE:false}``."""
 
     @property
     def key(self) -> str:
@@ -69,7 +71,13 @@ def read_properties(environment: Mapping[str, str], home: Path, command: str) ->
             raise Problem("bad_value", f"cannot read {source}: {error}") from None
         found += _parse(source, re.sub(r"\r\n?", "\n", text))
     values = {each.name: each.value for each in reversed(found)}
-    return [each._replace(value=_resolve(each.value, values)) for each in found]
+    return [
+        each._replace(
+            value=_resolve(each.value, values),
+            is_fallback=any(name not in values for name, _ in _PLACEHOLDER.findall(each.value)),
+        )
+        for each in found
+    ]
 
 
 def _find_files(properties: list[Property], home: Path) -> list[Path]:

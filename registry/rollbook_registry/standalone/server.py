@@ -19,6 +19,7 @@ from rollbook_registry.console.lazy_loading import wants_html
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 from rollbook_registry.standalone.pod_namespace import find_private_suffixes
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
+from rollbook_registry.transport.protected_mode import ProtectedMode
 
 _LANDING_PAGE: Final = (
     '<!doctype html><meta http-equiv="refresh" content="0; url=/console"><title>Rollbook</title>'
@@ -53,8 +54,11 @@ class StandaloneServer(RegistryServer):
         username: str,
         password: str,
         console_port: int,
+        is_protected: bool,
     ) -> None:
         super().__init__(settings, supervisor=supervisor)
+        if is_protected:
+            self.connection_monitor.protected_mode = ProtectedMode()
         self._username, self._password = username, password
         pages = {prefix + page for prefix in ("", *settings.nacos_prefixes) for page in ("", "/index.html")}
         self._landing_paths = pages - {""}

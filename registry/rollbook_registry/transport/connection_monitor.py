@@ -29,6 +29,7 @@ from rollbook_registry.transport.core.connection_limits import (
 from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
 from rollbook_registry.transport.long_urls import LINE_LIMITS, UrlBudget
 from rollbook_registry.transport.metrics import TransportMetrics
+from rollbook_registry.transport.protected_mode import ProtectedMode
 from rollbook_registry.transport.settings import TransportSettings
 from rollbook_registry.transport.wrong_protocols import WrongProtocolLog
 
@@ -112,6 +113,7 @@ class ConnectionMonitor:
         self.probe_paths = PROBE_PATHS | nacos_metrics_paths
         self.probe_lines = frozenset(b"GET %b HTTP/1.1" % path.encode() for path in self.probe_paths)
         self.wrong_protocols = WrongProtocolLog(metrics, clock)
+        self.protected_mode: ProtectedMode | None = None
         self.plaintext_counts = dict.fromkeys(HttpPortKind, 0)
         self.checks: list[Callable[[float], None]] = []
         """Additional timeout checks, each called periodically with the current time."""
@@ -131,6 +133,10 @@ class ConnectionMonitor:
         if not may_stay:  # otherwise the rejection is recorded when a request arrives
             self.record_rejection(error, address)
         return may_stay, error
+
+    def check_source(self, address: str) -> Problem | None:
+        """Return the error for a direct or forwarded client that protected mode rejects."""
+        return self.protected_mode and self.protected_mode.find_refusal(address)
 
     def admit_forwarded_client(self, connection: MonitoredConnection, address: str) -> Problem | None:
         """Count a proxy's connection for its current client, or return the error if it is at its limit."""
@@ -270,6 +276,8 @@ class MonitoredConnection(asyncio.Protocol):
     def _admit_address(self, address: str) -> bool:
         self.peer = address
         admitted, self.refusal_error = self.monitor.admit_client(self, self._port_kind, address)
+        if error := self.monitor.check_source(address):
+            self.refuse_requests(error)
         return admitted
 
     def terminate_connection(self, reason: ConnectionCloseReason, error: Problem | None = None) -> None:

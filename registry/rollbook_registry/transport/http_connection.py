@@ -184,6 +184,8 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
             self._note_request(is_probe=request.path in self.monitor.probe_paths)
         error = self.refusal_error
         if error is None and self.monitor.has_proxies and self.peer in self.monitor.proxies:
+            if error := self.monitor.check_source(request.remote or ""):
+                raise error
             self._is_borrowed = True
             error = self.monitor.admit_forwarded_client(self, request.remote or "")
         if error is not None and request.path not in self._paths_despite_refusal:

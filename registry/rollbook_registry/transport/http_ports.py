@@ -22,7 +22,7 @@ from rollbook_registry.transport.connection_monitor import (
     MonitoredConnection,
 )
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
-from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR, TrustedProxies
+from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR
 from rollbook_registry.transport.http_connection import RegistryAiohttpConnection, RegistryHttpConnection
 from rollbook_registry.transport.long_urls import MAX_LINE_BYTES
 from rollbook_registry.transport.settings import TransportSettings
@@ -113,7 +113,9 @@ class HttpPorts:
                 ),
             )
             if try_handle_request is not None:
-                try_handle_request = functools.partial(_handle_forwarded_request, proxies, try_handle_request)
+                try_handle_request = functools.partial(
+                    _handle_forwarded_request, self._monitor, try_handle_request
+                )
 
         def accepts_headers(headers: dict[bytes, bytes]) -> bool:
             return (
@@ -161,13 +163,15 @@ class HttpPorts:
 
 
 def _handle_forwarded_request(
-    proxies: TrustedProxies,
+    monitor: ConnectionMonitor,
     handle: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None],
     request: FastPathRequest,
 ) -> bytes | Awaitable[bytes] | None:
     # There is at most one header, because the fast path leaves requests with repeated headers to aiohttp.
     if forwarded_for := request.head.extra_header:
-        address = proxies.resolve_client_address(request.peer, (forwarded_for,))
+        address = monitor.proxies.resolve_client_address(request.peer, (forwarded_for,))
+        if monitor.check_source(address):
+            return None  # aiohttp sends the error
         request = msgspec.structs.replace(request, peer=address)
     return handle(request)
 

@@ -15,6 +15,7 @@ from rollbook_registry.api.known_namespaces import KnownNamespaces
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core.config_access import ConfigAccess
 from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
@@ -46,7 +47,9 @@ def remove_routes(monkeypatch, api_class):
 def make_api_context(registry):
     """Return the API context for a registry core that has `RegistrySettings` but no server."""
     settings = registry.settings
-    access = ServiceAccess(settings, lambda: None, serves_nacos_http=settings.serves_nacos_http)
+    access = ServiceAccess(
+        settings, ConfigAccess(settings), lambda: None, serves_nacos_http=settings.serves_nacos_http
+    )
     return ApiContext(
         registry=registry,
         settings=settings,

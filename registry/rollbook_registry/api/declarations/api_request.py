@@ -2,6 +2,7 @@
 
 import abc
 import codecs
+import functools
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -13,8 +14,8 @@ from rollbook.model.limits import MAX_BODY_BYTES, MAX_DESCRIPTION_LENGTH, METADA
 from rollbook_common.api.namespace_titles import NEW_NAMESPACE_HEADER
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.auth.audit import can_see_authors
-from rollbook_registry.auth.core.identity import ClientIdentity, Role
-from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, ClientIdentity, Role
+from rollbook_registry.auth.core.service_roles import Redactor, ServiceAccess
 
 _FIELD_LIMITS: Final = {
     "metadata": METADATA_LIMIT,
@@ -56,12 +57,20 @@ class ApiRequest(abc.ABC):
     async def read_body(self, limit: int = MAX_BODY_BYTES) -> bytes:
         """Return the body. Raise the error from `make_large_body_error` if it exceeds ``limit`` bytes."""
 
-    async def can_see_authors(self) -> bool:
-        """Return whether the response can include usernames. Invalid credentials count as anonymous."""
+    async def identify_reader(self) -> ClientIdentity:
+        """Return the identity that decides what a response contains. Invalid credentials are anonymous."""
         try:
-            return can_see_authors(await self.authenticate())
+            return await self.authenticate()
         except Problem:
-            return False
+            return ANONYMOUS_CLIENT
+
+    async def can_see_authors(self) -> bool:
+        """Return whether the response can include usernames."""
+        return can_see_authors(await self.identify_reader())
+
+    async def make_redactor(self) -> Redactor:
+        """Return `ServiceAccess.redact` for this client."""
+        return functools.partial(self.context.service_access.redact, await self.identify_reader())
 
     async def check_namespace_known(self, namespace: str, identity: ClientIdentity) -> None:
         """Reject an authorized write to a misspelled namespace, unless it mirrors another system."""

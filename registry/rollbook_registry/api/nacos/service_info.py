@@ -40,6 +40,7 @@ from rollbook_registry.api.nacos.shares.repeated_entries import repeat_by_factor
 from rollbook_registry.api.serving.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.naming.model.overrides import instance_ref
+from rollbook_registry.naming.model.secret_metadata import omit_secrets
 from rollbook_registry.naming.model.services import Service
 from rollbook_registry.naming.model.shared_networks import Machine
 from rollbook_registry.naming.state.durable_records import SubscriberSettings
@@ -113,6 +114,10 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     is_for_spring: bool = False  # see `shares.repeated_entries`
     placeholder: Placeholder = Placeholder.NONE
     audience: Audience = DEFAULT_AUDIENCE
+    hides_secrets: bool = False
+
+    def without_secrets(self) -> ServiceInfoQuery:
+        return msgspec.structs.replace(self, hides_secrets=True)
 
     @property
     def zone_obstacle(self) -> ShareReason | None:
@@ -215,7 +220,9 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         serving = [i for i in query.select_instances(own) if i.healthy and i.weight and i.port != NO_PORT]
         if own and not serving and not service.instances:
             serving = query.make_placeholders(own)
-        return self._build_hosts(key, serving, protected=False)
+        return self._build_hosts(
+            key, omit_secrets(serving) if query.hides_secrets else serving, protected=False
+        )
 
     def encode_private_list(self, key: ServiceKey, query: ServiceInfoQuery, machine: Machine) -> bytes | None:
         """Encode a caller's private list, which is never cached. Return ``None`` if it has none."""
@@ -252,6 +259,8 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         elif factors or settings.balancing.split:
             steps = _derive_weights(shown, instances, query, settings, factors, protected=protected)
             yield from (b"" for _ in steps)
+        if query.hides_secrets:
+            shown = yield from select_in_parts(shown, lambda part: list(map(omit_secrets, part)))
         return shown or query.make_placeholders(instances), protected
 
     def _filter_instances(

@@ -166,7 +166,7 @@ class NacosUdpSubscribers:
         details = _ClientDetails(
             user_agent[:MAX_CLIENT_NAME_LENGTH], app[:MAX_CLIENT_NAME_LENGTH], has_plain_lists
         )
-        can_read = self._make_filter(identity)
+        can_read = self._make_filter(identity, query)
         feed = UdpQuery(
             msgspec.structs.replace(query, transport=NacosTransport.UDP, healthy_only=False), machine
         )
@@ -180,11 +180,16 @@ class NacosUdpSubscribers:
             self._metrics.refusals.labels(problem.code).inc()
             self._metrics.rejections.record_rejection(problem, client_ip, user_agent)
 
-    def _make_filter(self, identity: ClientIdentity) -> ServiceFilter:
+    def _make_filter(self, identity: ClientIdentity, query: ServiceInfoQuery) -> ServiceFilter:
         can_read = self._access.make_live_filter(identity)
         if identity.role in ANONYMOUS_ROLES:
             return can_read
-        return lambda key: self._revocations.find_access_end(identity) is None and can_read(key)
+        # If a role changes which metadata the client can see, its next poll subscribes with the right query.
+        return lambda key: (
+            self._revocations.find_access_end(identity) is None
+            and can_read(key)
+            and self._access.hides_secrets(identity, key) == query.hides_secrets
+        )
 
     def describe_subscriptions(self, service: ServiceKey | None, ip: str) -> Iterator[ClientSubscription]:
         """Describe the subscriptions to ``service``, or all subscriptions from ``ip`` if it is ``None``."""

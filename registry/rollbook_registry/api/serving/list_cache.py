@@ -7,9 +7,9 @@ parts instead.
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import accumulate, chain
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -21,6 +21,7 @@ from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, Steps,
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.naming.model.events import ServiceRemoved
 from rollbook_registry.naming.model.metadata_size import metadata_size
+from rollbook_registry.naming.model.secret_metadata import omit_secrets
 from rollbook_registry.naming.model.services import Service
 
 MAX_CACHED_QUERIES: Final = 64
@@ -227,45 +228,64 @@ def insert_instances(
     yield b"]" + tail
 
 
-class ServiceListCache(EncodedListCache[InstanceFilter]):
+class ListQuery(NamedTuple):
+    """Secrets are omitted before the filter applies, so that a selector cannot test their values."""
+
+    instance_filter: InstanceFilter = NO_FILTER
+    hides_secrets: bool = False
+
+    def select_instances(self, instances: Iterable[Instance]) -> list[Instance]:
+        return self.instance_filter.filter_instances(
+            map(omit_secrets, instances) if self.hides_secrets else instances
+        )
+
+    def with_any_health(self) -> ListQuery:
+        return self._replace(instance_filter=self.instance_filter._replace(healthy=None))
+
+
+class ServiceListCache(EncodedListCache[ListQuery]):
     """The response cache for ``GET /services/{service}``."""
 
-    default_query = NO_FILTER
+    default_query = ListQuery()
 
-    def get_list_revision(self, key: ServiceKey) -> str:
+    def get_list_revision(self, key: ServiceKey, query: ListQuery) -> str:
         """Return the revision of an instance list. It also changes when the initial sync completes."""
         service = self._registry.catalog.get_service(key)
         revision = self._registry.subscriptions.format_revision(service.version if service else 0)
+        if query.hides_secrets:
+            revision += ".redacted"
         return revision if self._registry.subscriptions.initial_sync_complete else f"{revision}.unsettled"
 
-    def encode_list(self, key: ServiceKey, query: InstanceFilter) -> bytes:
+    def encode_list(self, key: ServiceKey, query: ListQuery) -> bytes:
         service = self._registry.catalog.get_service(key)
         instances = service.instances.values() if service else ()
-        result = self._make_empty_list(key)
-        result.instances = query.filter_instances(instances)
-        result.protected = query.is_protection_reached(instances, result.protect_threshold)
+        result = self._make_empty_list(key, query)
+        result.instances = query.select_instances(instances)
+        if result.protect_threshold is not None:
+            matching = query.with_any_health().select_instances(instances)
+            result.protected = is_protected(matching, result.protect_threshold)
         return msgspec.json.encode(result)
 
-    def _encode_parts(self, service: Service, query: InstanceFilter) -> Iterator[bytes]:
-        result, any_health = self._make_empty_list(service.key), query._replace(healthy=None)
-        matching = yield from select_in_parts(list(service.instances.values()), any_health.filter_instances)
+    def _encode_parts(self, service: Service, query: ListQuery) -> Iterator[bytes]:
+        result, any_health = self._make_empty_list(service.key, query), query.with_any_health()
+        matching = yield from select_in_parts(list(service.instances.values()), any_health.select_instances)
         result.protected = is_protected(matching, result.protect_threshold)
         shown = yield from select_in_parts(
-            matching, NO_FILTER._replace(healthy=query.healthy).filter_instances
+            matching, NO_FILTER._replace(healthy=query.instance_filter.healthy).filter_instances
         )
         yield from insert_instances(result, b"instances", shown, list)
 
-    def _measure_query(self, query: InstanceFilter) -> int:
-        return 0 if query == NO_FILTER else estimate_filter_size(query)
+    def _measure_query(self, query: ListQuery) -> int:
+        return 0 if query.instance_filter == NO_FILTER else estimate_filter_size(query.instance_filter)
 
-    def _make_empty_list(self, key: ServiceKey) -> ServiceList:
+    def _make_empty_list(self, key: ServiceKey, query: ListQuery) -> ServiceList:
         saved = self._registry.catalog.durable_records.saved_splits.get(key)
         split = saved and saved.balancing and saved.balancing.split
         return ServiceList(
             namespace=key.namespace,
             group=key.group,
             service=key.name,
-            revision=self.get_list_revision(key),
+            revision=self.get_list_revision(key, query),
             settled=self._registry.subscriptions.initial_sync_complete,
             instances=[],
             protect_threshold=self._registry.catalog.durable_records.protect_threshold(key),

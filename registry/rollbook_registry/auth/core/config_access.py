@@ -137,6 +137,13 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
         namespaces = self._default_namespaces(identity.kubernetes_namespace)
         return has_dubbo_name(key) and any(matches_wildcards(each, key.namespace) for each in namespaces)
 
+    def can_read_namespace(self, identity: ClientIdentity, namespace: str) -> bool:
+        """Return whether a client can read all of a namespace, or a pod can read part of its own."""
+        if self.can_read(identity, ConfigKey(namespace, WILDCARD, WILDCARD)):
+            return True
+        own = self._default_namespaces(identity.kubernetes_namespace) if identity.role is Role.POD else ()
+        return namespace in own and self.make_namespace_filter(identity, READ)(namespace)
+
     def check_reads_any(self, identity: ClientIdentity) -> None:
         """Reject a client that has no grants, since an empty result would hide the lack of permission."""
         if not self.list_grants(identity):

@@ -7,13 +7,14 @@ before they respond.
 
 import functools
 from collections.abc import Callable, Iterable, Sequence
-from typing import NoReturn
+from typing import Final, NoReturn, Protocol
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.auth.core import permissions, role_records
+from rollbook_registry.auth.core.config_access import ConfigAccess
 from rollbook_registry.auth.core.grant_evaluation import (
     EVERYTHING,
     POD_DEFAULTS_ROLE,
@@ -24,8 +25,15 @@ from rollbook_registry.auth.core.grant_evaluation import (
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import READ, WRITE, WRITE_ONLY, Grant
 from rollbook_registry.auth.core.settings import AuthSettings
-from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
+from rollbook_registry.naming.model.secret_metadata import omit_secrets
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service, no_service
 from rollbook_registry.storage.core.record_kind import RecordChange
+
+_ACCOUNT_ROLES: Final = {Role.POD, Role.ACCOUNT}
+
+
+class Redactor(Protocol):
+    def __call__[T](self, key: ServiceKey, value: T, /) -> T: ...
 
 
 class ServiceAccess(RoleBasedAccess[ServiceKey]):
@@ -43,9 +51,15 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
     """
 
     def __init__(
-        self, settings: AuthSettings, check_records_known: Callable[[], None], *, serves_nacos_http: bool
+        self,
+        settings: AuthSettings,
+        configs: ConfigAccess,
+        check_records_known: Callable[[], None],
+        *,
+        serves_nacos_http: bool,
     ) -> None:
         super().__init__(settings, check_records_known)
+        self._configs = configs
         self.is_enforced = settings.enforces_service_roles
         self.serves_nacos_http = serves_nacos_http
         self._namespace_rules = settings.namespace_rules
@@ -53,7 +67,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
 
     def apply_changes(self, changes: Sequence[RecordChange]) -> bool:
         differs = super().apply_changes(changes)
-        if differs and self.is_enforced:
+        if differs:
             for recheck in self.change_listeners:
                 recheck()
         return differs
@@ -110,6 +124,26 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
     def make_live_filter(self, identity: ClientIdentity) -> ServiceFilter:
         """Return a filter for a subscription, which follows later changes to the client's roles."""
         return functools.partial(self.can_read, identity) if self.is_enforced else any_service
+
+    def hides_secrets(self, identity: ClientIdentity, key: ServiceKey) -> bool:
+        """Return whether a client must receive a service's instances without their secret metadata.
+
+        Service accounts can look up every service by default, which must not reveal the credentials of a
+        namespace whose configurations they cannot read. This applies even if roles are not enforced.
+        """
+        return identity.role in _ACCOUNT_ROLES and not self._configs.can_read_namespace(
+            identity, key.namespace
+        )
+
+    def make_secret_filter(self, identity: ClientIdentity) -> ServiceFilter:
+        """Return a filter for the services whose secrets are hidden, which follows changes to the roles."""
+        return (
+            functools.partial(self.hides_secrets, identity) if identity.role in _ACCOUNT_ROLES else no_service
+        )
+
+    def redact[T](self, identity: ClientIdentity, key: ServiceKey, value: T) -> T:
+        """Return a service's instances, or a response that contains some, as the client can see them."""
+        return omit_secrets(value) if self.hides_secrets(identity, key) else value
 
     def make_filter(self, identity: ClientIdentity) -> ServiceFilter:
         """Return a filter for a single response. It caches its results."""

@@ -117,6 +117,7 @@ class ServicePages:
         self._replication = context.replication
         self._configs = context.configs
         self._config_search = ContentSearch(context.configs)
+        self._access = context.service_access
         self._renderer = renderer
         self._dependencies: dict[ServiceKey, tuple[float, set[ServiceKey]]] = {}
 
@@ -233,6 +234,7 @@ class ServicePages:
             key,
             self._registry.now(),
             subscribers=subscribers,
+            hides_secrets=self._access.hides_secrets(request.viewer, key),
             page=request.get_page_number(),
             zone=request.get_text("zone"),
             wanted=_read_instance_search(request),
@@ -290,7 +292,9 @@ class ServicePages:
         )
         view = build_instance_view(
             self._registry, ref, self._registry.now(), with_authors=can_see_authors(request.viewer)
-        )._replace(memberships=memberships)
+        )
+        explanation = self._access.redact(request.viewer, ref.service_key, view.explanation)
+        view = view._replace(memberships=memberships, explanation=explanation)
         return self._renderer.render_page(
             "instance.html", view, viewer=request.viewer, path=request.http.path
         )
@@ -313,7 +317,8 @@ class ServicePages:
     async def show_search(self, request: PageRequest) -> web.Response:
         found = Findings(get_search_text(request))
         catalog, in_scope = self._registry.catalog, limit_to_namespace(request.can_read, request.namespace)
-        await run_paced(found.search_steps(catalog, in_scope, self._find_down(request)))
+        hides_secrets = self._access.make_secret_filter(request.viewer)
+        await run_paced(found.search_steps(catalog, in_scope, self._find_down(request), hides_secrets))
         removed: list[PastEvent] = []
         configs = ConfigMatches()
         deleted: list[ConfigKey] = []

@@ -14,7 +14,8 @@ from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.publishers import find_operator_entry
 from rollbook_registry.console.views.service_list import ServiceRow, list_with_down, make_service_row
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
+from rollbook_registry.naming.model.secret_metadata import omit_secrets
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service, no_service
 
 MAX_FOUND: Final = 50
 """Maximum number of results of each kind."""
@@ -41,7 +42,11 @@ class Findings:
         self.more_instances = 0
 
     def search_steps(
-        self, catalog: Catalog, can_read: ServiceFilter = any_service, down: Collection[ServiceKey] = ()
+        self,
+        catalog: Catalog,
+        can_read: ServiceFilter = any_service,
+        down: Collection[ServiceKey] = (),
+        hides_secrets: ServiceFilter = no_service,
     ) -> Steps[None]:
         """Scan the catalog, yielding after each item so that the caller can let other tasks run."""
         wanted = self.text.lower()
@@ -57,7 +62,8 @@ class Findings:
                 continue
             if wanted in service.key.name.lower():
                 services.append(service)
-            for instance in list(service.instances.values()):
+            instances = list(service.instances.values())
+            for instance in map(omit_secrets, instances) if hides_secrets(service.key) else instances:
                 if where := find_match(catalog, instance, wanted):
                     total += 1
                     found = exact if is_exact_match(catalog, instance, wanted) else partial

@@ -32,6 +32,7 @@ from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.merge import group_key
 from rollbook_registry.naming.model.overrides import instance_ref
+from rollbook_registry.naming.model.secret_metadata import omit_secrets
 from rollbook_registry.naming.model.service_filter import any_service
 from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS, PastEvent
 from rollbook_registry.naming.reports.explanations import explain_with_reasons
@@ -120,6 +121,7 @@ def build_service_view(
     zone: str = "",
     wanted: InstanceSearch = InstanceSearch(),  # noqa: B008  # immutable
     with_authors: bool = False,
+    hides_secrets: bool = False,
     suspects: Suspects | None = None,
 ) -> ServiceView:
     """Build the data for a service page.
@@ -130,11 +132,14 @@ def build_service_view(
         zone: The caller zone to calculate request shares for.
         wanted: The filter for the instance table.
         with_authors: Whether the viewer is allowed to see who made a change.
+        hides_secrets: Whether to omit secret metadata, which the filter then cannot match either.
         suspects: The service's latest changes and, if it is failing, the possible causes.
     """
     catalog = registry.catalog
     service = catalog.get_service(key)
     instances = list(service.instances.values()) if service is not None else []
+    if hides_secrets:
+        instances = omit_secrets(instances)
     events = list(registry.history.service_events(key, with_authors=with_authors))
     settings = catalog.durable_records.subscriber_settings(key)
     shares = compute_request_shares(instances, settings, zone)

@@ -12,7 +12,7 @@ from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice,
 from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import SUBSCRIPTION_COST, PatternWork
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import NO_LIST, Subscriber
 from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
-from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service, no_service
 
 
 class RestrictedSubscribers:
@@ -25,7 +25,7 @@ class RestrictedSubscribers:
         self._restricted: dict[Subscriber, None] = {}
 
     def add_if_restricted(self, subscriber: Subscriber) -> None:
-        if subscriber.can_read is not any_service:
+        if subscriber.can_read is not any_service or subscriber.hides_secrets is not no_service:
             self._restricted[subscriber] = None
 
     def remember_denied(self, subscriber: Subscriber, key: ServiceKey) -> None:
@@ -62,6 +62,8 @@ class RestrictedSubscribers:
             if denied and key in denied and subscriber.has_room_for(key):
                 del denied[key]
                 self._table.start_subscription(subscriber, key, NO_LIST).by_name = True
+            elif subscription is not None and subscription.hides_secrets != subscriber.hides_secrets(key):
+                self._table.start_subscription(subscriber, key, NO_LIST)
         elif subscription is not None:
             self._table.end_subscription(subscription)
             subscriber.has_denied_matches = bool(subscriber.patterns)

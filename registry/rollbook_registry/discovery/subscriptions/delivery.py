@@ -102,7 +102,11 @@ class ListDelivery:
         service = self._get_service(key)
         if service is not None:
             service.start_change_log()
-        current_digest, current_version = (service.digest, service.version) if service else (0, 0)
+        subscription.hides_secrets = subscriber.hides_secrets(key)
+        current_digest = (
+            service.get_visible_digest(hides_secrets=subscription.hides_secrets) if service else 0
+        )
+        current_version = service.version if service else 0
         known_version = self._frames.parse_revision(revision) if revision else None
         self._unacknowledged.pop(subscription, None)
         self._large_lists.discard_subscription(subscription)
@@ -125,7 +129,7 @@ class ListDelivery:
         service = self._get_service(key)
         if subscription is None or subscription.sent_version != (service.version if service else 0):
             return None
-        return self._frames.make_unchanged_frame(key, service)
+        return self._frames.make_unchanged_frame(key, service, hides_secrets=subscription.hides_secrets)
 
     def note_lookup(self, subscriber: Subscriber, key: ServiceKey) -> None:
         """Record that a subscriber is looking up a service, and may replace its list with the response.
@@ -232,7 +236,9 @@ class ListDelivery:
             data = subscriber.encode_private_push(topic.key, self._frames.format_revision(version))
         if data is None:
             encoding = subscriber.find_encoding(topic.key)
-            data = self._frames.encode_list(topic, topic.key, service, base_version, encoding)
+            data = self._frames.encode_list(
+                topic, topic.key, service, base_version, encoding, hides_secrets=subscription.hides_secrets
+            )
         if data is None:
             subscription.sent_version = QUEUED_VERSION
             self._large_lists.add_subscription(subscription)
@@ -258,7 +264,12 @@ class ListDelivery:
         topic, subscriber = subscription.topic, subscription.subscriber
         service, subprotocol = self._get_service(topic.key), subscriber.find_encoding(topic.key).subprotocol
         return self._frames.encode_large_list(
-            topic, topic.key, service, subprotocol, subscriber.encode_large_list
+            topic,
+            topic.key,
+            service,
+            subprotocol,
+            subscriber.encode_large_list,
+            hides_secrets=subscription.hides_secrets,
         )
 
     def _send_large_list(self, subscription: Subscription, version: int, data: bytes) -> None:

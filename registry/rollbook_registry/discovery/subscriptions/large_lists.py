@@ -69,7 +69,9 @@ class LargeListQueue:
             self._batch = {
                 other: self._waiting.pop(other)
                 for other in first.topic.subscriptions
-                if other in self._waiting and other.subscriber.find_encoding(key).subprotocol == subprotocol
+                if other in self._waiting
+                and other.hides_secrets == first.hides_secrets
+                and other.subscriber.find_encoding(key).subprotocol == subprotocol
             }
             version, data = yield from self._encode(first)
             while self._batch:

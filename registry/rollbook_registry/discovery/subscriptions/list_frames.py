@@ -12,10 +12,10 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from rollbook import protocol
-from rollbook.model import Instance
 from rollbook.model.digest import format_digest
-from rollbook.model.identifiers import InstanceKey, ServiceKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.program.pausable_computations import Steps
+from rollbook_registry.naming.model.secret_metadata import omit_secrets
 from rollbook_registry.naming.model.services import Service
 from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
@@ -51,19 +51,19 @@ class ListEncoding(Protocol):
 
 
 class EncodedList:
-    """A cache of the frames for a service's current version, keyed by base version and subprotocol."""
+    """A cache of the frames for a service's current version, keyed by base version and form."""
 
     __slots__ = ("_initial_sync_complete", "_version", "changed_at", "encoded_frames")
 
     def __init__(self) -> None:
         self.changed_at = 0.0
-        self.encoded_frames: dict[tuple[int, str], bytes] = {}
+        self.encoded_frames: dict[tuple[int, str, bool], bytes] = {}
         self._version = NO_VERSION
         self._initial_sync_complete = False
 
     def frames_for_version(
         self, version: int, *, initial_sync_complete: bool
-    ) -> dict[tuple[int, str], bytes]:
+    ) -> dict[tuple[int, str, bool], bytes]:
         if version != self._version or initial_sync_complete != self._initial_sync_complete:
             self._version, self._initial_sync_complete = version, initial_sync_complete
             self.encoded_frames = {}
@@ -94,6 +94,8 @@ class ListFrames:
         service: Service | None,
         base_version: int,
         encoding: ListEncoding,
+        *,
+        hides_secrets: bool,
     ) -> bytes | None:
         """Return a delta or a full list, or ``None`` if the caller must use :meth:`encode_large_list`."""
         if base_version == NO_VERSION and service and service.is_large:
@@ -101,14 +103,24 @@ class ListFrames:
         frames = encoded.frames_for_version(
             service.version if service else 0, initial_sync_complete=self.initial_sync_complete
         )
-        data = frames.get((base_version, encoding.subprotocol))
+        data = frames.get((base_version, encoding.subprotocol, hides_secrets))
         if data is None:
             changes = service.changes_since(base_version) if service and base_version != NO_VERSION else None
             if changes is None and base_version != NO_VERSION:
                 # The base version is no longer in the change log, so fall back to the full list.
-                return self.encode_list(encoded, key, service, NO_VERSION, encoding)
-            frame = self._make_frame(key, service, base_version, changes, encoded.changed_at)
-            data = frames[base_version, encoding.subprotocol] = encoding.encode_frame(frame)
+                return self.encode_list(
+                    encoded, key, service, NO_VERSION, encoding, hides_secrets=hides_secrets
+                )
+            fields = self._common_fields(key, service, hides_secrets=hides_secrets)
+            frame: protocol.Snapshot | protocol.Delta
+            if changes is None:
+                frame = self._make_snapshot(fields, service)
+            else:
+                (put, drop), base = changes, self.format_revision(base_version)
+                frame = protocol.Delta(**fields, base=base, put=put, drop=drop, at=encoded.changed_at)
+            if hides_secrets:
+                frame = omit_secrets(frame)
+            data = frames[base_version, encoding.subprotocol, hides_secrets] = encoding.encode_frame(frame)
         return None if data is NEEDS_STEPS else data
 
     def encode_large_list(
@@ -118,46 +130,40 @@ class ListFrames:
         service: Service | None,
         subprotocol: str,
         encode: Callable[[protocol.Snapshot], Steps[bytes]],
+        *,
+        hides_secrets: bool,
     ) -> Steps[tuple[int, bytes]]:
         """Encode the full list in steps, and return it with the version at which encoding began."""
         version = service.version if service else 0
         frames = encoded.frames_for_version(version, initial_sync_complete=self.initial_sync_complete)
-        if frames.get((NO_VERSION, subprotocol), NEEDS_STEPS) is NEEDS_STEPS:
-            frames[NO_VERSION, subprotocol] = yield from encode(self._make_snapshot(key, service))
-        return version, frames[NO_VERSION, subprotocol]
+        form = NO_VERSION, subprotocol, hides_secrets
+        if frames.get(form, NEEDS_STEPS) is NEEDS_STEPS:
+            fields = self._common_fields(key, service, hides_secrets=hides_secrets)
+            frames[form] = yield from encode(self._make_snapshot(fields, service))
+        return version, frames[form]
 
-    def _make_snapshot(self, key: ServiceKey, service: Service | None) -> protocol.Snapshot:
+    def _make_snapshot(self, fields: dict[str, Any], service: Service | None) -> protocol.Snapshot:
         instances = list(service.instances.values()) if service else []
-        fields = self._common_fields(key, service)
         return protocol.Snapshot(**fields, settled=self.initial_sync_complete, instances=instances)
 
-    def _make_frame(
-        self,
-        key: ServiceKey,
-        service: Service | None,
-        base_version: int,
-        changes: tuple[list[Instance], list[InstanceKey]] | None,
-        changed_at: float,
-    ) -> protocol.Snapshot | protocol.Delta:
-        if changes is None:
-            return self._make_snapshot(key, service)
-        put, drop = changes
-        base = self.format_revision(base_version)
-        return protocol.Delta(
-            **self._common_fields(key, service), base=base, put=put, drop=drop, at=changed_at
-        )
+    def make_unchanged_frame(
+        self, key: ServiceKey, service: Service | None, *, hides_secrets: bool
+    ) -> protocol.Current:
+        fields = self._common_fields(key, service, hides_secrets=hides_secrets)
+        return protocol.Current(**fields, settled=self.initial_sync_complete)
 
-    def make_unchanged_frame(self, key: ServiceKey, service: Service | None) -> protocol.Current:
-        return protocol.Current(**self._common_fields(key, service), settled=self.initial_sync_complete)
-
-    def _common_fields(self, key: ServiceKey, service: Service | None) -> dict[str, Any]:
+    def _common_fields(
+        self, key: ServiceKey, service: Service | None, *, hides_secrets: bool
+    ) -> dict[str, Any]:
         settings = self._get_settings(key)
         return {
             "namespace": key.namespace,
             "group": key.group,
             "service": key.name,
             "revision": self.format_revision(service.version if service else 0),
-            "digest": format_digest(service.digest if service else 0),
+            "digest": format_digest(
+                service.get_visible_digest(hides_secrets=hides_secrets) if service else 0
+            ),
             "protect_threshold": settings.protect_threshold,
             "balancing": settings.balancing,
             "proxy": settings.proxy,

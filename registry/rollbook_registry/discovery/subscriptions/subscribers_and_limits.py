@@ -14,7 +14,8 @@ from rollbook_common.api.caller_shares import CallerShare
 from rollbook_common.api.split_callers import FULL_SUPPORT
 from rollbook_common.program.pausable_computations import Steps, split_into_steps
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList, ListEncoding
-from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
+from rollbook_registry.naming.model.secret_metadata import omit_secrets
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service, no_service
 
 
 class KnownList(NamedTuple):
@@ -32,6 +33,7 @@ class Subscriber:
 
     Attributes:
         can_read: Returns whether the client can currently read a service.
+        hides_secrets: Returns whether the client must currently receive a service without secret metadata.
         denied_names: The services that the client has subscribed to by name but cannot read.
         has_denied_matches: Whether a pattern has matched a service that the client cannot read.
         feeds_proxies: Whether the client passes its lists on to proxies that acknowledge nothing.
@@ -52,6 +54,7 @@ class Subscriber:
         "feeds_proxies",
         "has_denied_matches",
         "has_omitted_services",
+        "hides_secrets",
         "max_patterns",
         "max_subscriptions",
         "patterns",
@@ -70,6 +73,7 @@ class Subscriber:
         self.patterns: tuple[Pattern, ...] = ()
         self.has_omitted_services = False
         self.can_read: ServiceFilter = any_service
+        self.hides_secrets: ServiceFilter = no_service
         self.denied_names: dict[ServiceKey, None] | None = None
         self.has_denied_matches = False
 
@@ -87,9 +91,11 @@ class Subscriber:
     def encode_large_list(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
         """Return the same bytes as ``encoding.encode_frame``, reading all mutable state in the first step."""
         encode = protocol.FrameCodec(self.encoding.subprotocol).encode_frame
+        key = ServiceKey(snapshot.namespace, snapshot.group, snapshot.service)
+        hides_secrets = self.subscriptions[key].hides_secrets
         encoded: list[msgspec.Raw] = []
         for part in split_into_steps(snapshot.instances):
-            encoded += map(msgspec.Raw, map(encode, part))
+            encoded += map(msgspec.Raw, map(encode, map(omit_secrets, part) if hides_secrets else part))
             yield
         data = self.encoding.encode_frame(msgspec.structs.replace(snapshot, instances=encoded))
         yield
@@ -173,6 +179,7 @@ class Subscription:
 
     Attributes:
         by_name: Whether the client subscribed explicitly, rather than only through a pattern.
+        hides_secrets: Whether the list that the client has, and so every delta, omits secret metadata.
         sent_version: The last version sent. A frame is in flight while this differs from ``acked_version``.
         sent_digest: The digest of the last `FullListFrame` sent, or ``None`` if the client may have another
             list.
@@ -185,6 +192,7 @@ class Subscription:
         "by_name",
         "changed_at",
         "ended",
+        "hides_secrets",
         "pending_at",
         "sent_digest",
         "sent_version",
@@ -197,6 +205,7 @@ class Subscription:
         self.topic = topic
         self.by_name = False
         self.ended = False
+        self.hides_secrets = False
         self.sent_version = NO_VERSION
         self.acked_version = NO_VERSION
         self.sent_digest: int | None = None

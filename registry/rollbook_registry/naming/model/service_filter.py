@@ -10,3 +10,7 @@ type ServiceFilter = Callable[[ServiceKey], bool]
 def any_service(_: ServiceKey) -> bool:
     """Allow every service. Callers check for this filter so that they can use precomputed totals."""
     return True
+
+
+def no_service(_: ServiceKey) -> bool:
+    return False

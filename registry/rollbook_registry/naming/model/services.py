@@ -21,6 +21,7 @@ from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.nacos_client.copy_marks import has_leftover_edit
 from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.model.private_instances import PrivateInstance, PrivateInstances
+from rollbook_registry.naming.model.secret_metadata import omit_secrets
 
 MAX_LOGGED_CHANGES: Final = 128
 """Length of each service's change log. A subscriber that is further behind receives the full list."""
@@ -104,6 +105,7 @@ class Service(msgspec.Struct, gc=False, eq=False):
     private: PrivateInstances | None = None
     is_private_only: bool = False
     _digest: int | None = None
+    _digest_without_secrets: int | None = None
     _clusters: Counter[str] | None = None
     # Each change starts a new line with the previous version, followed by the affected keys. Text takes much
     # less memory than objects, and it does not keep the keys of removed instances alive.
@@ -119,6 +121,13 @@ class Service(msgspec.Struct, gc=False, eq=False):
         if self._digest is None:
             self._digest = compute_list_digest(self.instances.values())
         return self._digest
+
+    def get_visible_digest(self, *, hides_secrets: bool) -> int:
+        if not hides_secrets:
+            return self.digest
+        if self._digest_without_secrets is None:
+            self._digest_without_secrets = compute_list_digest(map(omit_secrets, self.instances.values()))
+        return self._digest_without_secrets
 
     @property
     def clusters(self) -> Collection[str]:
@@ -145,9 +154,11 @@ class Service(msgspec.Struct, gc=False, eq=False):
             self._log_change(self._change_log, self.version, [*map(_get_key, put), *drop])
         self.version = version
 
-    def _count_instance(self, instance: Instance, sign: int) -> None:
+    def _count_instance(self, instance: Instance, sign: int) -> None:  # noqa: C901  # inline for speed
         if self._digest is not None:
             self._digest ^= compute_instance_digest(instance)
+        if self._digest_without_secrets is not None:
+            self._digest_without_secrets ^= compute_instance_digest(omit_secrets(instance))
         if self._clusters is not None:
             self._clusters[instance.cluster] += sign
             if not self._clusters[instance.cluster]:

@@ -18,6 +18,7 @@ from rollbook.model.records import (
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.config_access import ConfigAccess
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
     ANONYMOUS_NACOS_CLIENT,
@@ -400,7 +401,9 @@ def test_error_for_invalid_rules_shows_the_expected_format(rule):
 
 def make_service_access(roles, *, enforced=True, serves_nacos_http=True, check_records_known=lambda: None):
     settings = RegistrySettings(auth="kubernetes", service_roles=enforced)
-    access = ServiceAccess(settings, check_records_known, serves_nacos_http=serves_nacos_http)
+    access = ServiceAccess(
+        settings, ConfigAccess(settings), check_records_known, serves_nacos_http=serves_nacos_http
+    )
     access.apply_changes([RoleChange(name, role) for name, role in roles.items()])
     return access
 

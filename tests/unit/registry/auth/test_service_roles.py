@@ -4,6 +4,7 @@ The matrices enumerate the real route, call, and page tables, so a new entry poi
 """
 
 import asyncio
+import itertools
 import json
 import re
 import socket
@@ -563,13 +564,63 @@ def test_stored_roles_keep_service_grants_in_their_own_field():
     assert "grants" not in json.loads(RECORD_CODEC.encode_record(RoleChange("team", role)).value)
 
 
-async def test_a_built_in_role_is_assigned_through_the_nacos_api(harness):
-    await harness.send("root", "DELETE", "/roles/viewer")
-    await harness.call_nacos("POST", "roles", role="viewer", username="ann")
-    assert await harness.list_permissions("viewer") == [("*:*:*", "r")]
-    assert (await harness.send("ann", "GET", "/services/payments?namespace=prod"))[0] == 200
-    await harness.call_nacos("POST", "permissions", role="viewer", resource="dev:*:*", action="r")
-    assert await harness.list_permissions("viewer") == [("dev:*:*", "r")]
+async def run_role_step(harness, prefix, name, step):
+    """Send one request of a Nacos script, such as ``+ann`` or ``-dev:*:* r``. ``-`` deletes the role."""
+    subject, _, action = step[1:].partition(" ")
+    query = {"resource": subject, "action": action} if action else {"username": subject}
+    path = f"{prefix}/auth/{'permission' if action else 'role'}{'s' * prefix.endswith('v1')}"
+    method = "POST" if step[0] == "+" else "DELETE"
+    return await harness.send("root", method, f"{path}?{urlencode(query | {'role': name})}")
+
+
+@pytest.mark.parametrize("prefix", ["/nacos/v1", "/nacos/v3"])
+async def test_a_nacos_script_grants_only_its_own_permissions_under_a_special_name(harness, prefix):
+    script = ["+ann", "+*:*:* r", "+dev:*:* r", "-dev:*:* r", "-ann", "+ann", "-*:*:* r", "+*:*:* rw"]
+    script += ["+dev:*:* r", "-*:*:* rw", "-", "+ann", "-ann", "+ann"]
+    for name in ("viewer", "editor", "pods"):
+        await harness.send("root", "DELETE", f"/roles/{name}")
+        state = set()
+        for step in script:
+            status, text = await run_role_step(harness, prefix, name, step)
+            assert status == 200, (name, step, text)
+            state = state | {step[1:]} if step[0] == "+" else state - {step[1:]} if step[1:] else set()
+            assert {" ".join(each) for each in await harness.list_permissions(name)} == state - {"ann"}
+            can_read = "ann" in state and any(each.startswith("*") for each in state)
+            status, _ = await harness.send("ann", "GET", "/services/payments?namespace=prod")
+            assert status == (200 if can_read else 403), (name, step)
+
+
+async def test_a_nacos_script_cannot_extend_a_built_in_role_that_has_members(harness):
+    roles = harness.server.auth_records.roles
+    before = dict(roles)
+    for name, step in itertools.product(("viewer", "editor"), ("+ann", "+dev:*:* rw")):
+        status, text = await run_role_step(harness, "/nacos/v1", name, step)
+        assert (status, "choose another role name" in text) == (400, True), text
+    assert roles == before
+    for step in ("-viewer", "+ann"):
+        assert (await run_role_step(harness, "/nacos/v1", "viewer", step))[0] == 200
+    assert roles["viewer"] == RoleRecord(users=("ann",))
+
+
+async def test_a_nacos_script_cannot_change_the_roles_of_pods_or_of_single_sign_on(start, tmp_path):
+    (tmp_path / "secret").write_text(SECRET)
+    async with ApiServer(Key("k1")).server as server:
+        api = ApiServerClient(str(server.make_url("")).rstrip("/"), ssl_context=None, token="own")
+        registry = await start(
+            api,
+            auth="kubernetes",
+            oidc_issuer=str(server.make_url("")).rstrip("/"),
+            oidc_client_id="rollbook",
+            oidc_client_secret_file=tmp_path / "secret",
+            oidc_group_roles=("support=viewer",),
+        )
+        harness, logins = ServiceRolesHarness(registry), registry.server.logins
+        await logins.users.ensure_development_administrator("root", SECRET)
+        harness.tokens["root"] = (await logins.log_in("root", SECRET, peer="127.0.0.1")).access_token
+        await harness.put_role("pods", kubernetes_namespaces=["*"], service_grants=[{"access": "read"}])
+        for name, step in itertools.product(("pods", "viewer"), ("+root", "+*:*:* rw", "-public:*:* r", "-")):
+            status, text = await run_role_step(harness, "/nacos/v1", name, step)
+            assert (status, "choose another role name" in text) == (400, True), text
 
 
 async def test_a_custom_role_with_a_built_in_name_keeps_its_meaning(harness):

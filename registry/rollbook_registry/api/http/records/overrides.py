@@ -21,6 +21,7 @@ from rollbook_registry.api.http.records.route_builders import Description, Metad
 from rollbook_registry.api.serving.json_stream import make_list_response
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter, read_precondition
+from rollbook_registry.auth.core.service_roles import Redactor
 from rollbook_registry.discovery.override_writer import OverrideWriter
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.reports.explanations import find_listed_instance
@@ -104,7 +105,7 @@ class OverridesApi:
         self._record_service.check_records_known()
         namespace = None if values[ALL_NAMESPACES] else values[parameters.NAMESPACE]
         wanted, can_read = values[ONLY_PRESENT], await find_service_filter(request)
-        with_author = await request.can_see_authors()
+        with_author, redact = await request.can_see_authors(), await request.make_redactor()
         overrides, groups = self._records.overrides, self._registry.catalog.groups
         found = (
             OverrideListed(
@@ -121,7 +122,8 @@ class OverridesApi:
             and can_read(ref.service_key)
             and wanted in {None, present := is_in_effect(groups, self._records, ref)}
             else None
-            for ref, override in zip(list(overrides), list(overrides.values()), strict=True)
+            for ref, stored in zip(list(overrides), list(overrides.values()), strict=True)
+            for override in [redact(ref.service_key, stored)]
         )
         return await make_list_response("overrides", found)
 
@@ -152,10 +154,10 @@ class OverridesApi:
         """
         self._record_service.check_records_known()
         ref = parameters.build_instance_ref(values)
-        with_author = await request.can_see_authors()
+        with_author, redact = await request.can_see_authors(), await request.make_redactor()
         if ref not in self._records.overrides and self._registry.catalog.find_override(ref) is None:
             raise _make_missing_error(ref)
-        return self._make_override_response(ref, with_author=with_author)
+        return self._make_override_response(ref, redact, with_author=with_author)
 
     @write_route(
         "PUT",
@@ -279,7 +281,9 @@ class OverridesApi:
     def _find_instance(self, ref: EntryRef) -> Instance | None:
         return find_listed_instance(self._registry.catalog, ref)
 
-    def _make_override_response(self, ref: EntryRef, *, with_author: bool = True) -> web.Response:
+    def _make_override_response(
+        self, ref: EntryRef, redact: Redactor = lambda _, value: value, *, with_author: bool = True
+    ) -> web.Response:
         stored = self._records.overrides.get(ref)
         effective = find_override_to_edit(self._registry.catalog.groups, self._records, ref, stored)
         source = self._override_writer.find_etag_source(ref, stored)
@@ -289,8 +293,10 @@ class OverridesApi:
         # apply them to that pod.
         shown = _present_override(effective or Override(), with_author=with_author)
         return make_json_response(
-            OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref)),
-            headers={"ETag": compute_etag(source)},
+            redact(
+                ref.service_key, OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref))
+            ),
+            headers={"ETag": compute_etag(redact(ref.service_key, source))},
         )
 
 

@@ -58,7 +58,8 @@ class PersistentInstancesApi:
         self._record_service.check_records_known()
         namespace = values[parameters.NAMESPACE_FILTER]
         can_read, with_author = await find_service_filter(request), await request.can_see_authors()
-        instances = list(self._records.persistent_instances.values())
+        stored, redact = list(self._records.persistent_instances.values()), await request.make_redactor()
+        instances = (redact(one.entry.service_key, one) for one in stored)
         return await make_list_response(
             "definitions",
             (

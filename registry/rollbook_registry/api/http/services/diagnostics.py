@@ -165,7 +165,7 @@ class DiagnosticsApi:
         """Explain an instance's state, or why it is missing from the instance list."""
         ref = parameters.build_instance_ref(values)
         address = f"{format_url_host(ref.ip)}:{ref.port}:"
-        with_authors = await request.can_see_authors()
+        with_authors, redact = await request.can_see_authors(), await request.make_redactor()
         events = self._registry.history.service_events(ref.service_key, with_authors=with_authors)
         past_events = [p for p in events if p.key.startswith(address)]
         explanation = explain_instance(
@@ -174,7 +174,7 @@ class DiagnosticsApi:
         return make_json_response(
             ExplainedInstance(
                 key=ref.key,
-                explanation=explanation,
+                explanation=redact(ref.service_key, explanation),
                 events=[self._make_service_event(p) for p in past_events],
             )
         )
@@ -272,10 +272,10 @@ class DiagnosticsApi:
         ResponseSpec(200, "The private instances.", type=PrivateInstanceReport),
         parameters=parameters.SERVICE_PARAMETERS,
     )
-    async def list_private_instances(self, _: ApiRequest, values: ParameterValues) -> web.Response:
+    async def list_private_instances(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the instances that Nacos clients have registered outside the namespace's shared networks."""
-        key = parameters.build_service_key(values)
-        return make_json_response(describe_private_instances(self._registry, key))
+        key, redact = parameters.build_service_key(values), await request.make_redactor()
+        return make_json_response(redact(key, describe_private_instances(self._registry, key)))
 
     @route(
         "GET",

@@ -14,7 +14,6 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
-from rollbook.filters import InstanceFilter
 from rollbook.model import Entry, EntryRef, Instance, ServiceCount, ServiceList, ServicePage, check_entry
 from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
@@ -47,7 +46,7 @@ from rollbook_registry.api.declarations.route_types import (
 )
 from rollbook_registry.api.http.records.persistent_instances import PersistentInstancesApi
 from rollbook_registry.api.serving.json_stream import make_large_response
-from rollbook_registry.api.serving.list_cache import ServiceListCache
+from rollbook_registry.api.serving.list_cache import ListQuery, ServiceListCache
 from rollbook_registry.api.serving.long_polls import LongPolls
 from rollbook_registry.api.serving.middleware import dump_json, make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter
@@ -190,6 +189,7 @@ class InstancesApi:
     ) -> None:
         self._registry = context.registry
         self._settings = context.settings
+        self._hides_secrets = context.service_access.hides_secrets
         self._persistent_api = persistent_api
         self._list_cache = ServiceListCache(context)
         self._long_polls = long_polls
@@ -258,18 +258,20 @@ class InstancesApi:
                 field="revision",
                 accepted="the revision from an earlier response",
             )
-        if wait and revision == self._list_cache.get_list_revision(key):
+        identity, filter_ = await request.identify_reader(), parameters.build_instance_filter(values)
+        query = ListQuery(filter_, self._hides_secrets(identity, key))
+        if wait and revision == self._list_cache.get_list_revision(key, query):
             await self._wait_for_list_change(request, key, wait)
-        filter_ = parameters.build_instance_filter(values)
-        reply = self._make_list_reply(key, filter_, request.headers.get("If-None-Match", ""))
+            query = ListQuery(filter_, self._hides_secrets(identity, key))  # a role may have changed
+        reply = self._make_list_reply(key, query, request.headers.get("If-None-Match", ""))
         if reply is not None:
             return reply.make_aiohttp_response()
-        etag = f'"{self._list_cache.get_list_revision(key)}"'
-        data = await self._list_cache.load_large_list(key, filter_)
+        etag = f'"{self._list_cache.get_list_revision(key, query)}"'
+        data = await self._list_cache.load_large_list(key, query)
         if data is not None:
             return HttpReply(200, data, etag).make_aiohttp_response()
-        etag = f'"{self._list_cache.get_list_revision(key)}"'
-        response = await make_large_response(self._list_cache.encode_large_list(key, filter_))
+        etag = f'"{self._list_cache.get_list_revision(key, query)}"'
+        response = await make_large_response(self._list_cache.encode_large_list(key, query))
         response.headers["ETag"] = etag
         return response
 
@@ -277,20 +279,20 @@ class InstancesApi:
     def make_list_handler(self, values: ParameterValues) -> ImmediateHandler:
         key, filter_ = parameters.build_service_key(values), parameters.build_instance_filter(values)
         waits = values[parameters.WAIT]
+        complete, redacted = ListQuery(filter_), ListQuery(filter_, hides_secrets=True)
 
-        def handle(request: FastPathRequest, _: ClientIdentity) -> HttpReply | None:
-            return None if waits else self._make_list_reply(key, filter_, request.head.if_none_match)
+        def handle(request: FastPathRequest, identity: ClientIdentity) -> HttpReply | None:
+            query = redacted if self._hides_secrets(identity, key) else complete
+            return None if waits else self._make_list_reply(key, query, request.head.if_none_match)
 
         return handle
 
-    def _make_list_reply(
-        self, key: ServiceKey, filter_: InstanceFilter, if_none_match: str
-    ) -> HttpReply | None:
+    def _make_list_reply(self, key: ServiceKey, query: ListQuery, if_none_match: str) -> HttpReply | None:
         """Return the response, or ``None`` if the list is too large to encode at once."""
-        etag = f'"{self._list_cache.get_list_revision(key)}"'
+        etag = f'"{self._list_cache.get_list_revision(key, query)}"'
         if if_none_match and etag in if_none_match:
             return HttpReply(304, etag=etag)
-        data = self._list_cache.find_encoded_list(key, filter_)
+        data = self._list_cache.find_encoded_list(key, query)
         return None if data is None else HttpReply(200, data, etag)
 
     async def _wait_for_list_change(self, request: ApiRequest, key: ServiceKey, timeout: float) -> None:

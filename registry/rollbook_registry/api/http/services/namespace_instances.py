@@ -16,8 +16,9 @@ from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, route
 from rollbook_registry.api.http.services.prometheus_targets import GROUP_PATTERN, SERVICE_PATTERN
 from rollbook_registry.api.serving.json_stream import send_json_array
-from rollbook_registry.api.serving.list_cache import ServiceListCache
+from rollbook_registry.api.serving.list_cache import ListQuery, ServiceListCache
 from rollbook_registry.api.serving.service_access import find_service_filter
+from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 
 class NamespaceInstancesApi:
@@ -46,12 +47,15 @@ class NamespaceInstancesApi:
         in_namespace = (service.key for service in self._services.services_in(pattern.namespace))
         found = await select_paced(in_namespace, lambda key: pattern.matches(key) and can_read(key))
         keys = await run_paced(sort_in_steps(found))
+        hides_secrets = request.context.service_access.make_secret_filter(await request.identify_reader())
         return await send_json_array(
-            request.http, self._encode_lists(keys, parameters.build_instance_filter(values))
+            request.http, self._encode_lists(keys, parameters.build_instance_filter(values), hides_secrets)
         )
 
-    def _encode_lists(self, keys: list[ServiceKey], filter_: InstanceFilter) -> Iterator[bytes]:
+    def _encode_lists(
+        self, keys: list[ServiceKey], filter_: InstanceFilter, hides_secrets: ServiceFilter
+    ) -> Iterator[bytes]:
         for key in keys:
-            service = self._services.get(key)
-            is_listed = service is not None and filter_.filter_instances(service.instances.values())
-            yield self._lists.encode_list(key, filter_) if is_listed else b""
+            service, query = self._services.get(key), ListQuery(filter_, hides_secrets(key))
+            is_listed = service is not None and query.select_instances(service.instances.values())
+            yield self._lists.encode_list(key, query) if is_listed else b""

@@ -33,6 +33,7 @@ from rollbook_registry.api.declarations.route_types import (
 from rollbook_registry.api.serving.json_stream import send_json_array
 from rollbook_registry.api.serving.prometheus_formats import LABEL_PREFIX, TargetGroup, make_metadata_labels
 from rollbook_registry.api.serving.service_access import find_service_filter
+from rollbook_registry.auth.core.service_roles import Redactor
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.model.service_filter import ServiceFilter
 
@@ -119,11 +120,13 @@ class PrometheusDiscoveryApi:
         pattern = Pattern(values[parameters.NAMESPACE], values[GROUP_PATTERN], values[SERVICE_PATTERN])
         return await send_json_array(
             request.http,
-            self._encode_target_groups(pattern, parameters.build_instance_filter(values), can_read),
+            self._encode_target_groups(
+                pattern, parameters.build_instance_filter(values), can_read, await request.make_redactor()
+            ),
         )
 
     def _encode_target_groups(
-        self, pattern: Pattern, filter_: InstanceFilter, can_read: ServiceFilter
+        self, pattern: Pattern, filter_: InstanceFilter, can_read: ServiceFilter, redact: Redactor
     ) -> Iterator[bytes]:
         services = self._registry.catalog.services
         encode = msgspec.json.Encoder().encode
@@ -131,7 +134,8 @@ class PrometheusDiscoveryApi:
         # each service's instances in one step.
         for key in [s.key for s in services.services_in(pattern.namespace)]:
             service = services.get(key) if pattern.matches(key) and can_read(key) else None
-            for instance in list(service.instances.values()) if service else ():
+            for stored in list(service.instances.values()) if service else ():
+                instance = redact(key, stored)
                 is_listed = instance.port != NO_PORT and filter_.filter_instances((instance,))
                 yield encode(make_target_group(key, instance)) if is_listed else b""
             yield b""

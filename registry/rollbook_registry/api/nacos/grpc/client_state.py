@@ -52,7 +52,7 @@ from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Sub
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import CONNECTION_LEASE_PREFIX, LeaseKind
-from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service, no_service
 from rollbook_registry.naming.model.shared_networks import Machine, identify_caller
 
 log = structlog.get_logger("rollbook.nacos")
@@ -136,18 +136,20 @@ class GrpcSubscriber(Subscriber):
         self._connection.stream.send_payload(data)
 
     def find_encoding(self, key: ServiceKey, /) -> GrpcPushEncoder:
-        pod = self._connection.peer.pod
+        pod, encoding = self._connection.peer.pod, self.encoding
+        if self.subscriptions[key].hides_secrets:
+            encoding = encoding.without_secrets()
         # This runs for every push, and most services have no plan.
         if pod is None or self._shares.find_plan(key) is None:
-            return self.encoding
-        return self.encoding.adapt_to_pod(key, pod.uid)
+            return encoding
+        return encoding.adapt_to_pod(key, pod.uid)
 
     def encode_large_list(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
         key = ServiceKey(snapshot.namespace, snapshot.group, snapshot.service)
         return self.find_encoding(key).encode_large_push(snapshot)
 
     def encode_private_push(self, key: ServiceKey, revision: str, /) -> bytes | None:
-        return self.encoding.encode_private_push(key, revision, self._connection.machine)
+        return self.find_encoding(key).encode_private_push(key, revision, self._connection.machine)
 
     def describe_client(self) -> tuple[str, str]:
         peer = self._connection.peer
@@ -586,7 +588,11 @@ class NacosConnection:
     # --- subscriptions ---------------------------------------------------------------------------------
 
     def subscribe_to_service(
-        self, key: ServiceKey, clusters: str, can_read: ServiceFilter = any_service
+        self,
+        key: ServiceKey,
+        clusters: str,
+        can_read: ServiceFilter = any_service,
+        hides_secrets: ServiceFilter = no_service,
     ) -> None:
         check_cluster_filter(clusters)
         limit = self._context.settings.max_subscriptions
@@ -613,7 +619,7 @@ class NacosConnection:
             )
             subscriber = GrpcSubscriber(self, encoding, clusters, max_subscriptions=limit)
             self._subscribers[clusters] = subscriber
-        subscriber.can_read = can_read
+        subscriber.can_read, subscriber.hides_secrets = can_read, hides_secrets
         # As in Nacos, push the list even though the response also contains it. After reconnecting, the Java
         # client ignores the response and waits for a push.
         self._context.registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")

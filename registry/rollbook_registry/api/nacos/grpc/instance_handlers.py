@@ -165,16 +165,19 @@ class NamingRequestHandlers:
         self._access.check_access(identity, key, READ)
         query = connection.make_query(key, request.cluster or "", healthy_only=healthy_only)
         connection.note_lookup(key, query.clusters)
-        return await self._respond_with_list(connection, request, key, query)
+        return await self._respond_with_list(connection, identity, request, key, query)
 
     async def _respond_with_list(
         self,
         connection: NacosConnection,
+        identity: ClientIdentity,
         request: messages.NamingRequest,
         key: ServiceKey,
         query: ServiceInfoQuery,
     ) -> messages.NacosResponse | bytes:
         """Respond to a lookup or a subscription, with a compressed message if other clients can share it."""
+        if self._access.hides_secrets(identity, key):
+            query = query.without_secrets()
         data = await self._encode_list(connection, key, query)
         response: messages.NacosResponse
         if isinstance(request, messages.SubscribeRequest):
@@ -230,12 +233,17 @@ class NamingRequestHandlers:
             self._context.service_info_cache.renew_ref_time(key)
         service = self._context.registry.catalog.get_service(key)
         version = service.version if service else 0
-        response = await self._respond_with_list(connection, request, key, query)
+        response = await self._respond_with_list(connection, identity, request, key, query)
         # Subscribe after encoding. Otherwise, a push could overtake the response, and the client would
         # replace the pushed list with the older one.
         if request.subscribe and not connection.is_closed:
             self._access.check_access(identity, key, READ)
-            connection.subscribe_to_service(key, clusters, self._access.make_live_filter(identity))
+            connection.subscribe_to_service(
+                key,
+                clusters,
+                self._access.make_live_filter(identity),
+                self._access.make_secret_filter(identity),
+            )
             if connection.peer.kind.overwrites_pushes:
                 connection.resend_if_changed(key, clusters, version)
         return response

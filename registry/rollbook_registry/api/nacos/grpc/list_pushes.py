@@ -70,6 +70,10 @@ class GrpcPushEncoder:
             return self
         return GrpcPushEncoder(self._service_info_cache, query, accepts_gzip=self._accepts_gzip)
 
+    def without_secrets(self) -> GrpcPushEncoder:
+        query = self.query.without_secrets()
+        return GrpcPushEncoder(self._service_info_cache, query, accepts_gzip=self._accepts_gzip)
+
     @property
     def encode_frame(self) -> Callable[[protocol.RegistryFrame], bytes]:
         return self._encode_push

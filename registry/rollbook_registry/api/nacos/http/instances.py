@@ -395,7 +395,7 @@ class InstanceHandlers:
         reported_ip = parameters.get_text("clientIP" if codec is V1 else "ip") if can_be_private else ""
 
         def answer(client_ip: str, user_agent: str, identity: ClientIdentity) -> HttpReply | None:
-            query = _adapt_query(usual, user_agent)
+            query = self._limit_query(_adapt_query(usual, user_agent), identity, key)
             machine = (
                 self._identify_caller(key, reported_ip, client_ip, user_agent) if can_be_private else None
             )
@@ -417,6 +417,11 @@ class InstanceHandlers:
             return None if data is None else wrap_json(data)
 
         return answer
+
+    def _limit_query(
+        self, query: ServiceInfoQuery, identity: ClientIdentity, key: ServiceKey
+    ) -> ServiceInfoQuery:
+        return query.without_secrets() if self._access.hides_secrets(identity, key) else query
 
     def _read_list_query(
         self, parameters: Parameters, codec: V1Codec, spring_pod: RelayedPod | None
@@ -451,7 +456,7 @@ class InstanceHandlers:
         if (reply := answer(request.client_ip, request.user_agent, request.identity)) is not None:
             return reply
         key, query = self._read_list_query(request.parameters, request.codec, spring_pod)
-        query = _adapt_query(query, request.user_agent)
+        query = self._limit_query(_adapt_query(query, request.user_agent), request.identity, key)
         data = await self._service_info_cache.load_large_list(key, query)
         if data is not None:
             return request.codec.wrap_json(data)
@@ -462,6 +467,7 @@ class InstanceHandlers:
         parameters.require_typed("serviceName")
         query = ServiceInfoQuery(NacosTransport.HTTP, parameters.get_text("clusterName"))
         key = parameters.get_target_service()
+        query = self._limit_query(query, request.identity, key)
         if key.namespace in self._networks.by_namespace:
             machine = self._identify_caller(
                 key, parameters.get_text("ip"), request.client_ip, request.user_agent
@@ -477,7 +483,8 @@ class InstanceHandlers:
 
     def describe_instance(self, request: RequestContext) -> dict[str, Any]:
         ref = self._read_instance_ref(request)
-        host = self._service_info_cache.build_host(ref.service_key, self._require_instance(ref))
+        instance = self._access.redact(request.identity, ref.service_key, self._require_instance(ref))
+        host = self._service_info_cache.build_host(ref.service_key, instance)
         return {
             "service" if request.codec is V1 else "serviceName": host.service_name,
             "ip": host.ip,

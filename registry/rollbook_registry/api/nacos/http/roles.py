@@ -5,6 +5,9 @@ action and a resource, such as ``shop:*:config/orders-*``. Rollbook keeps both k
 which can also contain subjects that have no Nacos equivalent. ``ROLE_ADMIN`` has no record of its own. Its
 members are the users who have the administrator flag. Nacos has no action for ``propose`` access, so such a
 grant is listed, checked, and deleted as ``r``.
+
+To a Nacos script, ``viewer``, ``editor``, and ``pods`` are ordinary names. Its roles therefore start without
+permissions, and it cannot change a role whose special meaning Rollbook is using.
 """
 
 import functools
@@ -26,6 +29,7 @@ from rollbook_registry.api.nacos.http.users import (
     make_success,
     translate_login_problems,
 )
+from rollbook_registry.auth.core.grant_evaluation import POD_DEFAULTS_ROLE
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     READ,
@@ -38,6 +42,7 @@ from rollbook_registry.auth.core.role_records import (
     is_built_in,
     strip_resource,
 )
+from rollbook_registry.auth.oidc.settings import OidcSettings
 from rollbook_registry.auth.role_management import RoleService
 from rollbook_registry.auth.user_management import UserService
 
@@ -55,9 +60,19 @@ _SERVICE_TYPE: Final = ":naming/"
 
 
 class RoleHandlers:
-    def __init__(self, roles: RoleService, users: UserService) -> None:
+    def __init__(self, roles: RoleService, users: UserService, settings: OidcSettings) -> None:
         self._roles = roles
         self._users = users
+        # These names apply even without a record, so creating or deleting one affects other clients.
+        mapped = BUILT_IN_ROLES.keys() & set().union(*settings.oidc_roles_by_group.values())
+        self._reserved_names = {*mapped, POD_DEFAULTS_ROLE} if settings.has_service_accounts else mapped
+
+    async def _update_role(
+        self, request: RequestContext, name: str, update: Callable[[RoleRecord | None], RoleRecord | None]
+    ) -> None:
+        if name in self._reserved_names:
+            raise _make_reserved_error(name)
+        await self._roles.update_role(name, update, by=request.identity)
 
     # --- role bindings ---------------------------------------------------------------------------------
 
@@ -92,7 +107,7 @@ class RoleHandlers:
         username = request.codec.require(request.parameters, "username")
 
         def add_user(role: RoleRecord | None) -> RoleRecord:
-            role = role or BUILT_IN_ROLES.get(name) or RoleRecord()
+            role = _prepare_addition(name, role)
             if username in role.users:
                 raise Problem("conflict", f"user '{username}' already bound to the role '{name}'!")
             return msgspec.structs.replace(role, users=(*role.users, username))
@@ -102,7 +117,7 @@ class RoleHandlers:
             if name == ADMINISTRATOR_ROLE:
                 await self._users.update_user(username, by=request.identity, admin=True)
             else:
-                await self._roles.update_role(name, add_user, by=request.identity)
+                await self._update_role(request, name, add_user)
         return make_success(request, "add role ok!")
 
     async def delete_nacos_role(self, request: RequestContext) -> Any:
@@ -119,7 +134,7 @@ class RoleHandlers:
         with translate_login_problems(), ignore_unknown_names():
             self._roles.check_can_manage_roles(request.identity)
             if name != ADMINISTRATOR_ROLE:
-                await self._roles.update_role(name, remove_user, by=request.identity)
+                await self._update_role(request, name, remove_user)
             elif username:
                 await self._users.update_user(username, by=request.identity, admin=False)
             else:
@@ -157,10 +172,13 @@ class RoleHandlers:
 
     async def add_nacos_permission(self, request: RequestContext) -> Any:
         def add_grant(name: str, role: RoleRecord, grant: _Permission) -> Sequence[_Permission]:
-            # A script that defines its own `viewer` or `editor` binds a user first and adds the permissions
-            # afterward. It must end up with only the permissions that it asked for.
-            grants = () if is_built_in(name, role) else _list_grants(role)
-            return grants if grant in map(_as_seen_by_nacos, grants) else (*grants, grant)
+            grants = _list_grants(_prepare_addition(name, role))
+            if grant in map(_as_seen_by_nacos, grants):
+                return grants
+            if name in BUILT_IN_ROLES:
+                # Store the spelling, so that a role with only `*:*:*` is not mistaken for the built-in role.
+                grant = msgspec.structs.replace(grant, resource=_format_resource(grant))
+            return (*grants, grant)
 
         with translate_login_problems():
             await self._update_grants(request, add_grant)
@@ -196,10 +214,28 @@ class RoleHandlers:
             services = tuple(one for one in grants if isinstance(one, ServiceGrant))
             return _replace_or_drop(role, grants=configs, service_grants=services)
 
-        await self._roles.update_role(name, update_role, by=request.identity)
+        await self._update_role(request, name, update_role)
+
+
+def _prepare_addition(name: str, role: RoleRecord | None) -> RoleRecord:
+    """Return the role to which a script adds a user or a permission. It never has the built-in grants."""
+    if role is None or role == BUILT_IN_ROLES.get(name):
+        return RoleRecord()
+    if is_built_in(name, role):
+        raise _make_reserved_error(name)
+    return role
+
+
+def _make_reserved_error(name: str) -> NacosError:
+    return _refuse(
+        f"role '{name}' has a special meaning in Rollbook, and this registry uses it; choose another role "
+        "name, or manage this role with `rollbook roles`"
+    )
 
 
 def _as_seen_by_nacos(grant: _Permission) -> _Permission:
+    if grant.resource == _format_resource(strip_resource(grant)):
+        grant = strip_resource(grant)
     return msgspec.structs.replace(grant, propose=False) if isinstance(grant, Grant) else grant
 
 

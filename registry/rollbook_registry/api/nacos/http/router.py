@@ -137,7 +137,7 @@ class NacosHttpApi:
             namespaces=NamespaceHandlers(context),
             server=ServerStateHandlers(context, clients, switches, is_healthy, metrics),
             users=UserHandlers(logins),
-            roles=RoleHandlers(roles, logins.users),
+            roles=RoleHandlers(roles, logins.users, settings),
             configs=make_config_calls(context, long_polls, max_subscriptions=settings.max_subscriptions),
         )
         table |= make_admin_calls(context, table)

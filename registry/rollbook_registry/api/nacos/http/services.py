@@ -323,7 +323,9 @@ class ServiceHandlers:
             sort_key=lambda s: s.key,
         )
         if parameters.get_boolean("withInstances", default=False):
-            return await encode(map(self._describe_with_instances, found[parameters.get_page(20)]))
+            return await encode(
+                self._describe_with_instances(request, s) for s in found[parameters.get_page(20)]
+            )
         if parameters.get_boolean("hasIpCount", default=False):
             found = [s for s in found if s.instances]
         page = found[parameters.get_page(20)]
@@ -342,11 +344,14 @@ class ServiceHandlers:
             "triggerFlag": "true" if protected else "false",
         }
 
-    def _describe_with_instances(self, service: Service) -> dict[str, Any]:
+    def _describe_with_instances(self, request: RequestContext, service: Service) -> dict[str, Any]:
         clusters: dict[str, list[Instance]] = {}
         for instance in service.instances.values():
             clusters.setdefault(instance.cluster or DEFAULT_CLUSTER, []).append(instance)
-        hosts = {name: map(_describe_catalog_host, instances) for name, instances in clusters.items()}
+        hosts = {
+            name: map(_describe_catalog_host, self._redact(request, service.key, instances))
+            for name, instances in clusters.items()
+        }
         settings = self._service_settings(service.key)
         return {
             "namespace": None,
@@ -378,7 +383,7 @@ class ServiceHandlers:
         )
         parameters.require_spring("pageNo")
         parameters.require_spring("pageSize")
-        hosts = self._build_hosts(key, found[parameters.get_page(1)])
+        hosts = self._build_hosts(request, key, found[parameters.get_page(1)])
         return await request.codec.encode_large_result({"list": hosts, "count": len(found)})
 
     async def list_filtered_instances(self, request: RequestContext) -> web.Response:
@@ -394,11 +399,20 @@ class ServiceHandlers:
             enabled = parameters.get_boolean("enabledOnly", default=True)
             found = [i for i in found if i.enabled == enabled]
         found = await run_paced(sort_in_steps(found, lambda i: i.key))
-        hosts = self._build_hosts(key, found[parameters.get_page(20)])
+        hosts = self._build_hosts(request, key, found[parameters.get_page(20)])
         return await request.codec.encode_large_result({"instances": hosts, "count": len(found)})
 
-    def _build_hosts(self, key: ServiceKey, instances: list[Instance]) -> Iterator[HostInfo]:
-        return (self._context.service_info_cache.build_host(key, i) for i in instances)
+    def _redact(
+        self, request: RequestContext, key: ServiceKey, instances: list[Instance]
+    ) -> Iterator[Instance]:
+        return (self._access.redact(request.identity, key, i) for i in instances)
+
+    def _build_hosts(
+        self, request: RequestContext, key: ServiceKey, instances: list[Instance]
+    ) -> Iterator[HostInfo]:
+        return (
+            self._context.service_info_cache.build_host(key, i) for i in self._redact(request, key, instances)
+        )
 
     async def list_subscribers(self, request: RequestContext) -> dict[str, Any]:
         """List the distinct subscribers of all services whose names contain the requested name."""
@@ -446,15 +460,15 @@ class ServiceHandlers:
         keys = await select_paced(
             (s.key for s in found), lambda key: name in {"", key.name} and can_read(key)
         )
-        return await V1.encode_large_result(self._iter_target_groups(keys))
+        return await V1.encode_large_result(self._iter_target_groups(request, keys))
 
-    def _iter_target_groups(self, keys: list[ServiceKey]) -> Iterator[TargetGroup]:
+    def _iter_target_groups(self, request: RequestContext, keys: list[ServiceKey]) -> Iterator[TargetGroup]:
         for key in keys:
             # Look the service up again, because it may have changed while the response was being sent.
             service = self._registry.catalog.get_service(key)
             for instance in list(service.instances.values()) if service is not None else ():
                 if instance.port != NO_PORT:
-                    yield _make_target_group(instance)
+                    yield _make_target_group(self._access.redact(request.identity, key, instance))
 
 
 def _describe_catalog_host(instance: Instance) -> dict[str, Any]:

@@ -4,6 +4,7 @@ Each call is derived from its v1 or v2 equivalent in the routing table, so that 
 Only reads need their own handlers, because Nacos 3 has changed their response formats.
 """
 
+import functools
 import inspect
 from collections.abc import Mapping
 from dataclasses import replace
@@ -117,14 +118,16 @@ class ServiceHandlersV3(ServiceHandlers):
         )
         items = map(self._summarize_service, found[page.items])
         if parameters.get_boolean("withInstances", default=False):
-            items = map(self._describe_with_hosts, found[page.items])
+            items = map(functools.partial(self._describe_with_hosts, request), found[page.items])
         return await request.codec.encode_large_result(make_page(len(found), page, items))
 
-    def _describe_with_hosts(self, service: Service) -> dict[str, Any]:
+    def _describe_with_hosts(self, request: RequestContext, service: Service) -> dict[str, Any]:
         clusters: dict[str, list[Instance]] = {}
         for instance in service.instances.values():
             clusters.setdefault(instance.cluster or DEFAULT_CLUSTER, []).append(instance)
-        hosts = {name: self._build_hosts(service.key, instances) for name, instances in clusters.items()}
+        hosts = {
+            name: self._build_hosts(request, service.key, instances) for name, instances in clusters.items()
+        }
         return self._describe_service(service.key, hosts)
 
     def _describe_service(self, key: ServiceKey, hosts: Mapping[str, object]) -> dict[str, Any]:
@@ -155,7 +158,7 @@ class ServiceHandlersV3(ServiceHandlers):
         key, found = self._find_cluster_instances(request)
         if request.parameters.get_boolean("healthyOnly", default=False):
             found = [instance for instance in found if instance.healthy]
-        return await request.codec.encode_large_result(self._build_hosts(key, found))
+        return await request.codec.encode_large_result(self._build_hosts(request, key, found))
 
     def describe_instance_v3(self, request: RequestContext) -> HostInfo:
         request.codec.require_endpoint(request.parameters)
@@ -163,7 +166,7 @@ class ServiceHandlersV3(ServiceHandlers):
         key, found = self._find_cluster_instances(request)
         found = [i for i in found if i.port == port and i.ip == ip]
         found.sort(key=lambda i: (i.cluster or DEFAULT_CLUSTER) != DEFAULT_CLUSTER)
-        for host in self._build_hosts(key, found):
+        for host in self._build_hosts(request, key, found):
             return host
         raise NacosError("no matched ip found!", status=404, code=NacosErrorCode.NOT_FOUND)
 

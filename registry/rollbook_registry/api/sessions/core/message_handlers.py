@@ -131,6 +131,7 @@ class RegistrySession:
         self._access = access
         if access is not None:
             transport.can_read = access.make_live_filter(identity)
+        transport.hides_secrets = context.service_access.make_secret_filter(identity)
         self._context = context
         self._registry = context.registry
         self._identity = identity

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 from tests.support.nacos.grpc_client import connected
 
-from rollbook.filters import NO_FILTER
 from rollbook.model import Entry
 from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ServiceSettings
@@ -114,10 +113,12 @@ async def test_a_large_list_is_not_encoded_for_udp_unless_a_filter_makes_it_smal
 
 async def test_a_large_list_is_consistent_and_cached_only_while_it_is_current(registry):
     lists = list_cache.ServiceListCache(registry.server.api)
-    loading = asyncio.create_task(lists.load_large_list(ORDERS, NO_FILTER))
+    loading = asyncio.create_task(lists.load_large_list(ORDERS, list_cache.ListQuery()))
     await asyncio.sleep(0)
     register(registry, 601)
     assert len(json.loads(await loading)["instances"]) == 600
-    assert lists.find_encoded_list(ORDERS, NO_FILTER) is None
-    first, second = await asyncio.gather(*(lists.load_large_list(ORDERS, NO_FILTER) for _ in range(2)))
-    assert first is second is lists.find_encoded_list(ORDERS, NO_FILTER)
+    assert lists.find_encoded_list(ORDERS, list_cache.ListQuery()) is None
+    first, second = await asyncio.gather(
+        *(lists.load_large_list(ORDERS, list_cache.ListQuery()) for _ in range(2))
+    )
+    assert first is second is lists.find_encoded_list(ORDERS, list_cache.ListQuery())
