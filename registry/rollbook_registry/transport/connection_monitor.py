@@ -136,7 +136,7 @@ class ConnectionMonitor:
 
     def check_source(self, address: str) -> Problem | None:
         """Return the error for a direct or forwarded client that protected mode rejects."""
-        return self.protected_mode and self.protected_mode.find_refusal(address)
+        return self.protected_mode.find_refusal(address) if self.protected_mode else None
 
     def admit_forwarded_client(self, connection: MonitoredConnection, address: str) -> Problem | None:
         """Count a proxy's connection for its current client, or return the error if it is at its limit."""

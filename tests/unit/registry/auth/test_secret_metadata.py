@@ -127,7 +127,7 @@ async def test_no_http_route_or_console_page_reveals_a_secret(registry):
             await browser.open("/console/login")
             await browser.submit("/console/login", token=token)
             for target in ("/console/search?q=hunter&namespace=prod", *pages):
-                shown = SECRET in (await browser.open(target)).text
+                shown = SECRET in await browser.open(target)
                 assert not shown or token == PROD, target
                 assert shown or token == PREVIEW or not target.endswith(":81"), target
 
