@@ -57,6 +57,7 @@ def _make_reason_field(reason: str = "") -> FormField:
 
 class InstanceActions:
     def __init__(self, registry: Registry, access: ServiceAccess) -> None:
+        self._access = access
         self._can = Abilities(access, registry.catalog)
         self._registry = registry
         self._records = registry.catalog.durable_records
@@ -211,6 +212,8 @@ class InstanceActions:
         instance = self._find_instance(ref)
         stored = self._records.overrides.get(ref) or self._registry.catalog.find_override(ref)
         override = self._registry.catalog.find_override(ref) or Override()
+        stored = self._access.redact(request.viewer, service, stored)
+        override = self._access.redact(request.viewer, service, override)
 
         def make_call(values: FormValues) -> ApiCall:
             # The API replaces the entire override, so carry over `enabled`, which is not in the form.
