@@ -16,6 +16,7 @@ from rollbook_operator.core.pod_annotations import (
     INJECT,
     METADATA_PREFIX,
     NACOS_CLIENT,
+    NAMESPACE,
     PREFIX,
     REGISTER,
     XDS,
@@ -49,7 +50,7 @@ def correct_prefix(key: str) -> str:
 
 
 def asks_for_rollbook(annotations: Mapping[str, str]) -> bool:
-    """Return whether an annotation requests registration or a sidecar, or may be an attempt to do so."""
+    """Return whether an annotation requests one of Rollbook's features, or may be an attempt to do so."""
     for key, value in annotations.items():
         if key in _FOR_OTHER_KINDS or value.strip(", \t\n").lower() in {"", "false"}:
             continue
@@ -61,6 +62,6 @@ def asks_for_rollbook(annotations: Mapping[str, str]) -> bool:
             )
         else:
             meant = correct_prefix(key)
-        if meant in {REGISTER, INJECT, CONFIGS, NACOS_CLIENT, XDS}:
+        if meant in {REGISTER, INJECT, CONFIGS, NACOS_CLIENT, XDS, NAMESPACE}:
             return True
     return False

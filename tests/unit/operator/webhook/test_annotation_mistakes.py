@@ -39,6 +39,7 @@ def review(annotations, operation="CREATE"):
         (REGISTER | {"service.rollbook.io/admin": "90"}, "mean services.rollbook.io/admin?"),
         (REGISTER | {"metadata.rolbook.io/Version": "2"}, "mean metadata.rollbook.io/Version?"),
         ({"rollbook.io/registr": "true"}, "mean rollbook.io/register?"),
+        ({"rollbook.io/namspace": "prod"}, "mean rollbook.io/namespace?"),
         ({"rollbook.io/config": "app.yaml"}, "mean rollbook.io/configs?"),
         ({"rollbook.io/nacos_client": "spring"}, "mean rollbook.io/nacos-client?"),
         ({"rollbook.io/sidecar": "true"}, "unknown annotation rollbook.io/sidecar"),
