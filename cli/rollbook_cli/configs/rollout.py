@@ -71,7 +71,7 @@ def _interrupt_on_termination() -> Iterator[None]:
 
 @api_command("rollout", writes=True)
 @data_id_argument
-@click.argument("file", type=click.Path(), required=False)
+@click.argument("file", type=click.Path(), default=STANDARD_INPUT)
 @click.option(
     "--steps",
     default="5%,25%,100%",
@@ -122,7 +122,7 @@ def _interrupt_on_termination() -> Iterator[None]:
 async def roll_out_config(
     api: ApiClient,
     data_id: str,
-    file: str | None,
+    file: str,
     *,
     steps: tuple[float, ...],
     pause: float,
@@ -148,7 +148,7 @@ async def roll_out_config(
     would undo a version that someone has published in the meantime.
     """
     if proposal:
-        if file is not None:
+        if file != STANDARD_INPUT:
             raise click.UsageError("FILE cannot be combined with --proposal")
         if base_version is not None:
             raise click.UsageError("--base-version cannot be combined with --proposal; propose again instead")
@@ -162,7 +162,7 @@ async def roll_out_config(
     elif etag is not None:
         raise click.UsageError("--etag requires --proposal")
     else:
-        text = read_text_argument(STANDARD_INPUT if file is None else file)
+        text = read_text_argument(file)
     options = RolloutOptions(steps, pause, timeout, require_evidence or "", force=force, new_pods=new_pods)
     release = RolloutRelease(api, data_id, text, options, etag=etag, note=note, base_version=base_version)
     with _interrupt_on_termination():
