@@ -169,7 +169,8 @@ http("GET /timeline", query={"limit": 200}, quick=True)
 http("GET /services", query={"size": 500, "page": 50})
 http(
     [
-        "GET /services/{service}{,/events,/split-callers,/pods,/nacos-namespaces,/private-instances,/suspects}",
+        "GET /services/{service}{,/events,/split-callers,/pods,/private-instances,/suspects}",
+        "GET /services/{service}/nacos-namespaces",
         "GET /services/{service}/instances/{key}/explain",
     ]
 )

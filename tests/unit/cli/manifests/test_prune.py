@@ -169,7 +169,7 @@ async def test_a_concurrent_run_of_the_same_set_stops_the_pruning(cli, registry,
     await cli.apply([A, KEEP], "--prune", "app")
     run_before(monkeypatch, inventory.PruneSet, "add_wanted", claim("app", "a", "c"))
     result = await cli.apply(manifests, "--prune", "app", status=1)
-    assert "another `rollbook apply --prune app` is running" in result.stderr
+    assert "another command is applying the set app" in result.stderr
     assert stored(registry) == ["public/a", "public/keep"]
 
 
