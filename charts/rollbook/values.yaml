@@ -37,11 +37,11 @@ logFormat: json
 audience: rollbook
 # -- Rules that assign Rollbook namespaces and services to the pods of each Kubernetes namespace, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`. Defaults to `["*=./*"]`, which maps every Kubernetes namespace to the Rollbook namespace of the same name. With an empty list, all pods share `public` and can register any service. See `docs/guides/access-control.md`.
 kubernetesNamespaces: null
-# -- Aliases that give the Nacos namespaces of annotated applications another meaning, in the form `KUBERNETES_NAMESPACE/NACOS_NAMESPACE=ROLLBOOK_NAMESPACE`. For example, `prod/dev=prod` means that the Nacos namespace `dev` is `prod` for pods in `prod`, and `*/*=.` sends every name to the pod's own namespace. The first matching alias applies, and it grants no access. See `docs/concepts/namespaces.md`.
+# -- Aliases that map the Nacos namespaces of annotated applications to Rollbook namespaces, in the form `KUBERNETES_NAMESPACE/NACOS_NAMESPACE=ROLLBOOK_NAMESPACE`. For example, `prod/dev=prod` maps `dev` to `prod` for pods in `prod`, and `*/*=.` maps every Nacos namespace to the pod's own namespace. The first matching alias applies. Aliases do not grant access. See `docs/concepts/namespaces.md`.
 nacosNamespaceAliases: null
-# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names lead to Rollbook. See `docs/guides/nacos-applications.md`.
+# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names resolve to the sidecar, which relays requests to Rollbook. See `docs/guides/nacos-applications.md`.
 replacedNacosServers: null
-# -- Leave the registry address of annotated Dubbo applications unchanged, so that they keep the namespace and group in it. `replacedNacosServers` must then cover that address. See `docs/guides/dubbo.md`.
+# -- Leave the registry address of annotated Dubbo applications unchanged, which preserves its `namespace` and `group` parameters. You must then list that address in `replacedNacosServers`. See `docs/guides/dubbo.md`.
 keepDubboAddresses: null
 
 preflight:

@@ -13,7 +13,7 @@
     "concepts/load-balancing.html#warm-up-new-instances-with-slow-start": ["Warmup"],
     "concepts/services.html#heartbeats-and-timeouts": ["TTL", "Keepalive"],
     "concepts/services.html#health-checks": ["Healthcheck"],
-    "concepts/services.html#namespaces": ["Tenant", "Multi-tenancy", "Isolation"],
+    "concepts/namespaces.html": ["Tenant", "Multi-tenancy", "Isolation"],
     "faq.html#do-i-need-mysql-or-another-database": ["PostgreSQL", "Derby"],
     "getting-started/local.html": ["Quickstart", "Quick start", "Tutorial", "Standalone mode"],
     "guides/audit-trail.html": ["Audit log"],

@@ -82,11 +82,11 @@ class WebhookSettings:
     )
     nacos_namespace_aliases: tuple[str, ...] = setting(
         (),
-        "Comma-separated aliases that give the Nacos namespaces of annotated applications another meaning. "
-        "Each has the form KUBERNETES/NACOS=NAMESPACE. Use '*' as a wildcard on the left, and '.' on the "
-        "right for the pod's own Rollbook namespace. The first matching alias applies.",
-        formula="For example, 'prod/dev=prod' sends the applications in the Kubernetes namespace prod that "
-        "name the Nacos namespace dev to the Rollbook namespace prod.",
+        "Comma-separated aliases that map the Nacos namespaces of annotated applications to Rollbook "
+        "namespaces. Each has the form KUBERNETES/NACOS=NAMESPACE. Use '*' as a wildcard on the left, and "
+        "'.' on the right for the pod's own Rollbook namespace. The first matching alias applies.",
+        formula="For example, 'prod/dev=prod' maps the Nacos namespace dev to the Rollbook namespace prod "
+        "for pods in the Kubernetes namespace prod.",
     )
     keep_dubbo_addresses: bool = setting(
         default=False,

@@ -54,8 +54,8 @@ class AuthSettings(SettingsGroup):
     )
     nacos_namespace_aliases: tuple[str, ...] = setting(
         (),
-        "Comma-separated aliases of Nacos namespaces. Commands can write to a namespace that an alias leads "
-        "to, even if it has no records yet.",
+        "Comma-separated aliases of Nacos namespaces. The registry accepts writes to the target of an "
+        "alias, even if that namespace has no records yet.",
         formula="Use the same value as the webhook's --nacos-namespace-aliases.",
     )
     audience: str = setting(
