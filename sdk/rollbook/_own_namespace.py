@@ -1,4 +1,4 @@
-"""Decides the namespace that a client uses when the program names none."""
+"""Determines the namespace that a client uses when the program does not specify one."""
 
 import contextlib
 import copy
@@ -19,14 +19,15 @@ type Namespaced = Entry | EntryRef | ServiceKey | Pattern
 class OwnNamespace:
     """A client's namespace, which never changes once it is known.
 
-    The webhook passes on a pod's ``rollbook.io/namespace`` annotation. Without that annotation, the namespace
-    depends on the namespace rules, so the client learns it from the registry when it first connects. Until
-    then, `name` is empty and changes to entries are held back.
+    If the pod has the ``rollbook.io/namespace`` annotation, the webhook passes its value in an environment
+    variable. Otherwise, the namespace depends on the namespace rules, so the client receives it from the
+    registry when it first connects. Until then, `name` is empty and changes to entries are queued.
     """
 
     def __init__(self, chosen: str | None) -> None:
         self.name = "" if chosen is None else check_namespace(chosen)
-        # The webhook has a separate variable, so that it cannot override a choice that it does not see.
+        # The webhook cannot see variables from envFrom or the image. It sets a separate variable with lower
+        # precedence, so that it never overrides the user's ROLLBOOK_NAMESPACE.
         for variable in ("ROLLBOOK_NAMESPACE", "ROLLBOOK_POD_NAMESPACE"):
             if not self.name and (value := os.environ.get(variable, "").strip()):
                 self.name = check_namespace(value, variable)

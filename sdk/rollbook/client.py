@@ -67,8 +67,9 @@ class Client(OperatorCalls):
         addresses: Registry addresses in the form ``host``, ``host:port``, ``rollbook://host:port`` or, for
             TLS, ``rollbooks://host:port``. The default port is 7848. The client tries the addresses in turn,
             in a random order, and uses every IP address that a host name resolves to.
-        namespace: Rollbook namespace of the calls and entries that do not name one. Defaults to the variable
-            ``ROLLBOOK_NAMESPACE``, then to the pod's namespace, and to ``public`` outside Kubernetes.
+        namespace: Rollbook namespace for calls and entries that do not specify one. Defaults to the
+            environment variable ``ROLLBOOK_NAMESPACE`` if it is set. Otherwise, it defaults to the pod's
+            namespace, or to ``public`` outside Kubernetes.
         token: Function that is called on each connection attempt. It returns a token, ``NAME:PASSWORD`` for a
             registry with ``--auth users``, or ``None``. A slow function must be ``async``, or it will block
             the event loop. If it raises an exception, the connection attempt fails.

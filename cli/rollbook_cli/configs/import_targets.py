@@ -23,7 +23,7 @@ lazy from rollbook_cli.configs.sql.dump import SqlDump
 async def choose_targets(
     api: ApiClient, archive: ConfigArchive | SqlDump, mappings: Iterable[str]
 ) -> ApiClient:
-    """Apply ``--map-namespace``, and return a client for the configurations that name no namespace."""
+    """Apply ``--map-namespace``, and return the client for configurations without their own namespace."""
     pairs = _split_mappings(mappings)
     if not isinstance(archive, ConfigArchive):
         await _choose_dump_targets(api, archive, pairs)
@@ -44,7 +44,7 @@ async def choose_targets(
 
 
 async def _choose_dump_targets(api: ApiClient, dump: SqlDump, pairs: list[tuple[str, str]]) -> None:
-    """Move the configurations of a SQL file to their destinations, and check that those are intended."""
+    """Assign a destination to each namespace of a SQL file, and reject destinations that look mistaken."""
     used = {config.namespace for config in dump.configs}
     titles = dict.fromkeys(used, "") | {id_: title for id_, (title, _) in dump.namespaces.items()}
     targets = await _resolve_mappings(api, pairs, titles)
@@ -54,7 +54,8 @@ async def _choose_dump_targets(api: ApiClient, dump: SqlDump, pairs: list[tuple[
         if api.scope["namespace"] not in titles.keys() - {DEFAULT_NAMESPACE}:
             await check_write_target(api)
     elif is_default_unmapped and not is_namespace_explicit():
-        # The file describes several environments, so a context must not pull one of them into another.
+        # The file contains several namespaces, so ignore the context's namespace. Otherwise, the default
+        # namespace could be imported into another environment by accident.
         await _check_default_is_read(api)
     _check_option_matches(api, {name: targets.get(name, name) for name in used})
     await check_namespaces_known(api, set(targets.values()) - titles.keys())
@@ -93,7 +94,11 @@ def _split_mappings(mappings: Iterable[str]) -> list[tuple[str, str]]:
 async def _resolve_mappings(
     api: ApiClient, pairs: Iterable[tuple[str, str]], titles: Mapping[str, str]
 ) -> dict[str, str]:
-    """Convert both sides to IDs. ``titles`` lists the source's namespaces, whose IDs take precedence."""
+    """Resolve the FROM and TO of each mapping to namespace IDs.
+
+    ``titles`` maps the IDs in the source to their titles. If FROM matches both an ID and a title, the ID
+    takes precedence.
+    """
     targets: dict[str, str] = {}
     for source, target in pairs:
         found = (

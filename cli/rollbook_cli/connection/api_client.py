@@ -195,7 +195,7 @@ class ApiClient(HttpClient):
         return ApiClient(f"{parts.scheme}://{format_url_host(host)}{port}", self._http, server_hostname=name)
 
     def allow_new_namespaces(self) -> None:
-        """Turn off the registry's check for misspelled namespaces, because the command has made its own."""
+        """Skip the registry's check for misspelled namespaces. The caller must have checked them already."""
         self._headers[NEW_NAMESPACE_HEADER] = "true"
 
     def for_dry_run(self) -> ApiClient:

@@ -2,9 +2,11 @@
 
 Nacos generates UUIDs as namespace IDs, so people know those namespaces only by their titles. Even so, a
 ``--namespace`` value that is a valid ID is never resolved as a title. Otherwise, giving a namespace a title
-would redirect the writes of any script that uses the same word as an ID. If the value matches a title and no
-namespace has that ID yet, the command fails and suggests the right ID, unless pods read the namespace with
-that ID rather than the one with that title.
+would redirect the writes of any script that uses the same word as an ID.
+
+If ``prod`` is the title of a namespace and no namespace has that ID yet, ``--namespace prod`` fails and
+suggests the right ID. The exception is when pods read from the ID ``prod`` and not from the namespace with
+that title. In that case, the user probably does mean the ID.
 """
 
 import asyncio

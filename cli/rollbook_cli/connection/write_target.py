@@ -51,7 +51,7 @@ async def check_write_target(api: ApiClient, *services: str) -> None:
 
 
 async def check_namespaces_known(api: ApiClient, namespaces: Iterable[str]) -> None:
-    """Stop a write to namespaces that neither Kubernetes, a rule, nor a record knows."""
+    """Stop the command if the registry considers any of the namespaces unknown, and so likely misspelled."""
     accesses = [await fetch_pod_access(api, name) for name in sorted({*namespaces} - {DEFAULT_NAMESPACE})]
     if rejections := [access.rejection for access in accesses if access.rejection]:
         raise click.ClickException("nothing was changed, because " + "\nIn addition, ".join(rejections))

@@ -112,7 +112,7 @@ async def apply_manifests(
 async def read_manifests_to_write(
     api: ApiClient, files: Sequence[str]
 ) -> tuple[dict[str, Record], dict[str, str]]:
-    """Return the records and their positions, after checking that their namespaces are intended."""
+    """Read the records and their positions in the files, and reject namespaces that look mistaken."""
     records, places, unplaced = read_manifests(files, **api.scope, is_explicit=is_namespace_explicit())
     if unplaced and not api.has_chosen_namespace:
         await check_write_target(api, *(getattr(record, "service", "") for record in unplaced))
@@ -121,7 +121,8 @@ async def read_manifests_to_write(
     await reject_titles(api, undeclared)
     await check_namespaces_known(api, undeclared)
     if declared:
-        api.allow_new_namespaces()  # They do not exist yet when the records are validated.
+        # The namespaces that the manifests declare do not exist yet when the records are validated.
+        api.allow_new_namespaces()
     return records, places
 
 

@@ -56,7 +56,8 @@ class Change(NamedTuple):
         if self.present is not None and self.new is not None:
             for line in describe_field_changes(self.present.record, self.new):
                 click.echo(f"  {line}")
-        # Someone may have used a command to hold back traffic, without the manifests' author knowing.
+        # Someone may have set a split or taken an instance offline with a command. The author of the
+        # manifests may not know that, so point out a change that undoes it.
         hold = _describe_hold(self.present.record if self.present else None)
         if hold and not _describe_hold(self.new):
             click.echo(f"Note: this change removes {hold} from {self.identity}", err=True)

@@ -64,7 +64,8 @@ def read_manifests(
 ) -> Manifests:
     """Read manifests from files and directories, and warn about strategy names that may be misspelled.
 
-    ``namespace`` is the default. If it ``is_explicit``, a manifest that names another namespace is an error.
+    ``namespace`` applies to manifests that do not specify one. If ``is_explicit`` is true, a manifest that
+    specifies a different namespace is an error.
     """
     records: dict[str, Record] = {}
     places: dict[str, str] = {}

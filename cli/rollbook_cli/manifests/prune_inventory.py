@@ -103,7 +103,7 @@ class PruneSet:
     async def check_can_prune(self, identities: Collection[str], *, is_explicit: bool) -> None:
         """Raise an error if the records to prune might belong to another set or environment.
 
-        If the namespace ``is_explicit``, only its own records can be pruned.
+        If ``is_explicit`` is true, only records in the selected namespace can be pruned.
         """
         others = _get_namespaces(identities) - {self._namespace}
         if is_explicit and others:

@@ -294,14 +294,15 @@ def record_id(record: Record) -> str:
 
 
 def get_namespace(record: Record) -> str | None:
-    """Return the namespace that contains a record. As in Kubernetes, a Namespace is not inside one."""
+    """Return a record's namespace, or ``None`` for kinds that are not namespaced, such as Namespace."""
     return getattr(record, "namespace", None)
 
 
 def make_manifest(record: Record, name: str, *, names_namespace: bool = False) -> dict[str, Any]:
     """Convert a record to a manifest, omitting fields that have their default value.
 
-    With ``names_namespace``, even the default namespace is included, so that no context can replace it.
+    If ``names_namespace`` is true, the manifest includes its namespace even if that is ``public``, so that
+    applying it does not depend on the user's context.
     """
     spec = make_spec(record)
     if isinstance(record, NAMED_KINDS):

@@ -17,7 +17,8 @@ def format_follow_up(template: Template, /, **options: object) -> str:
         root = context.find_root()
         for option in root.command.params:
             value = root.params.get(str(option.name))
-            # Only the server options have environment variables, which the pasted command will also see.
+            # The server options are the only ones with environment variables. Omit a value that matches its
+            # variable, because the pasted command will read that variable too.
             if isinstance(option.envvar, str) and value and str(value) != os.environ.get(option.envvar):
                 options[option.opts[0].removeprefix("--")] = value
     return format_command(template, **options)

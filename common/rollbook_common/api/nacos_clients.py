@@ -29,7 +29,7 @@ class InstancePods(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NamespaceUse(msgspec.Struct, frozen=True, order=True):
-    """A Nacos namespace that a workload's pods have requested, and the Rollbook namespace that it means.
+    """A Nacos namespace that a workload's pods have requested, and the Rollbook namespace it maps to.
 
     Attributes:
         workload: The Kubernetes namespace, kind, and name, such as `shop/deployment/orders`.

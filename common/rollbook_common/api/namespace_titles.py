@@ -6,7 +6,7 @@ from typing import Final
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 
 NEW_NAMESPACE_HEADER: Final = "X-Rollbook-New-Namespace"
-"""Lets a write create a namespace that neither Kubernetes, a rule, nor a record knows."""
+"""Request header that allows a write to an unknown namespace, which is otherwise rejected as misspelled."""
 
 
 def find_intended_namespaces(name: str, titles: Mapping[str, str]) -> list[str]:

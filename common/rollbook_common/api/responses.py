@@ -93,9 +93,11 @@ class PodAccess(msgspec.Struct, kw_only=True):
         pods: With `allowed`, a rule names the namespace, or there are no rules. With `same_name`, only pods
             in a Kubernetes namespace of the same name can use it. With `denied`, no pod can use it. With
             `absent`, the registry does not serve a Kubernetes cluster.
-        rejection: The error that a write causes because neither Kubernetes, a rule, nor a record knows the
-            namespace. It is empty for any other namespace, and if the caller cannot read the namespace.
-        is_preferred: Whether pods read this namespace, and none of the namespaces whose title is its ID.
+        rejection: The error that a write would cause if the namespace is unknown, meaning that it does not
+            exist in Kubernetes and no rule or record refers to it. It is empty if the namespace is known or
+            the caller cannot read it.
+        is_preferred: Whether pods read from this namespace and not from any namespace whose title matches
+            this ID. If so, the CLI does not treat the ID as a title that was passed by mistake.
     """
 
     pods: Literal["allowed", "same_name", "denied", "absent"]

@@ -405,7 +405,8 @@ class ConfigArchive:
             if key in apps and config.app in {"", apps[key]}:
                 found[name] = config._replace(app=apps[key]), file
                 unused.pop(key, None)
-        # The legacy metadata omits some configurations, so suspect only names whose encoding was guessed.
+        # The legacy metadata does not list every configuration, so an unlisted file is normal. Treat its name
+        # as possibly garbled only if the encoding had to be guessed.
         guessed = (c.name for c, file in found.values() if file.note and _format_old_key(c) not in apps)
         _check_not_garbled(metadata, unused, guessed)
         for key in unused:
@@ -422,7 +423,11 @@ def _make_metadata_problem(file: SourceFile, reason: str) -> Problem:
 
 
 def _check_not_garbled(metadata: SourceFile, missing: Iterable[str], unlisted: Iterable[str]) -> None:
-    """Reject an export in which a non-ASCII name of the metadata has apparently turned into another name."""
+    """Reject an export whose file names appear to have been decoded with the wrong encoding.
+
+    The sign is that the metadata lists a non-ASCII name that is missing from the archive, while the archive
+    contains a non-ASCII name that the metadata does not list.
+    """
     expected = next((name for name in missing if not name.isascii()), None)
     actual = next((name for name in unlisted if not name.isascii()), None)
     if expected and actual:

@@ -1,8 +1,8 @@
-"""Decides which Rollbook namespace a relayed Nacos client gets for the Nacos namespace that it names.
+"""Maps the Nacos namespace that a relayed client requests to a Rollbook namespace.
 
 The webhook gives each new pod the aliases of its Kubernetes namespace, and the sidecar sends them with every
-relayed connection. A running pod therefore keeps the aliases that it started with. The registry can accept
-them from the sidecar, because it checks permissions afterward.
+relayed connection. A running pod therefore keeps the aliases that it started with. The registry does not
+need to trust the sidecar's aliases, because it checks permissions after it has mapped the namespace.
 """
 
 import re
@@ -18,7 +18,7 @@ POD_NAMESPACE: Final = "."
 """Stands for the pod's own Rollbook namespace on the right side of an alias."""
 
 MAX_POD_ALIAS_LENGTH: Final = 4000
-"""The limit for all the aliases of one pod, which must fit in a request header."""
+"""Maximum combined length of one pod's aliases, which must fit in a request header."""
 
 _ALIAS_FORMAT: Final = (
     "a comma-separated list of KUBERNETES/NACOS=NAMESPACE aliases, such as prod/dev=prod, where * on the "
@@ -46,7 +46,7 @@ class Reason(StrEnum):
 
 
 class Resolution(NamedTuple):
-    """The Rollbook namespace for a Nacos namespace, and the rule or the alias that decided it."""
+    """The Rollbook namespace that a Nacos namespace maps to, and the reason for that mapping."""
 
     namespace: str
     reason: Reason
@@ -54,7 +54,11 @@ class Resolution(NamedTuple):
 
 
 def resolve_nacos_namespace(name: str, pod_namespace: str, aliases: Iterable[NamespaceAlias]) -> Resolution:
-    """Apply the three rules to a name. The caller must spell the default Nacos namespace as ``public``."""
+    """Map a Nacos namespace to a Rollbook namespace.
+
+    The first matching alias applies. Without one, the default Nacos namespace maps to the pod's namespace,
+    and any other name stays unchanged. The caller must pass the default Nacos namespace as ``public``.
+    """
     for alias in aliases:
         if matches_wildcards(alias.nacos_namespace, name):
             namespace = pod_namespace if alias.namespace == POD_NAMESPACE else alias.namespace

@@ -1,4 +1,4 @@
-"""Builds the commands that Rollbook offers for pasting into a shell."""
+"""Builds the commands that Rollbook suggests to users, quoted so that they can be pasted into a shell."""
 
 import shlex
 from string.templatelib import Template
@@ -12,7 +12,8 @@ def format_command(template: Template, /, **options: object) -> str:
 
     Args:
         template: The command and its arguments, such as ``t"rollbook describe {service}"``. A list expands to
-            several arguments. In a ``rollbook`` command, only arguments may follow the first value.
+            several arguments. In a ``rollbook`` command, only positional arguments may follow the first
+            interpolated value.
         options: The options, with underscores in place of dashes. ``True`` adds a flag, ``False`` and
             ``None`` add nothing, and a list repeats the option.
     """

@@ -53,7 +53,8 @@ class CommandGroup(click.Group):
     def _reads_input(self, args: Sequence[str]) -> bool:
         """Return whether a command line, which may be invalid, selects standard input.
 
-        Any other command must leave the input alone, because it can belong to a shell loop or never end.
+        Other commands must not consume standard input, because it may belong to an enclosing shell loop or
+        may never be closed.
         """
         if any(arg in {"-", "-f-"} or arg.endswith("=-") for arg in args):
             return True
@@ -68,7 +69,8 @@ class CommandGroup(click.Group):
         if command is None or any(name in values for name in self.input_alternatives):
             return False
         given = [values.get(str(each.name)) for each in command.params if each.default == "-"]
-        # The parser takes a misspelled option for an argument, so such a value does not name a file.
+        # The parser treats a misspelled option as an argument, so a value that starts with a dash is not a
+        # file name.
         return any(not isinstance(value, str) or value.startswith("-") for value in given)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -353,7 +353,8 @@ class ConfigPublisher:
                 # changes all the time is not starved.
                 attempt = _Attempt(current.summary)
                 if self._is_complete and find_family(summary.name) != summary.name:
-                    # Another generation can cancel its rollout only while it still owns the configurations.
+                    # End obsolete rollouts before publishing, because another generation of this ConfigMap
+                    # can cancel its rollout only while it still owns the configurations.
                     await self._end_obsolete_rollouts()
                 await self._publish_or_stage(allowed, current=current, claims=claims, attempt=attempt)
                 allowed, conflicts = claims.resolve()
@@ -566,9 +567,10 @@ class ConfigPublisher:
             )
 
     def _report_superseded(self) -> None:
-        """Keep an Event on each superseded ConfigMap that explains how to go back to it.
+        """Keep an Event on each superseded ConfigMap that explains how to roll back to it.
 
-        Applying an earlier generation again changes nothing in Kubernetes, so the operator cannot notice it.
+        Applying an earlier generation again changes nothing in Kubernetes. The operator cannot detect such an
+        attempt, so the Event must already be there.
         """
         now, earlier = time.monotonic(), self._superseded_reported_at
         self._superseded_reported_at = {}

@@ -99,7 +99,7 @@ def _check_files(nacos: environment.NacosEnvironment, settings: StandaloneSettin
 
 
 def _is_protected(nacos: environment.NacosEnvironment) -> bool:
-    """Return whether nobody has turned logins on or off, in either the Nacos settings or Rollbook's."""
+    """Return whether to use protected mode, because no Nacos or Rollbook setting turns logins on or off."""
     sources = set(map(click.get_current_context().get_parameter_source, ("auth", "nacos_auth")))
     return sources == {click.core.ParameterSource.DEFAULT} and not nacos.has_login_choice
 

@@ -1,4 +1,4 @@
-"""Keeps clients with public addresses away from a registry for which nobody has turned logins on or off."""
+"""Rejects clients with public addresses until logins have been explicitly turned on or off."""
 
 import ipaddress
 import time

@@ -11,7 +11,7 @@ MASK: Final = "«••••••»".encode()
 """Replaces a secret in output. The angle quotes distinguish it from the bullets in real content."""
 
 _MASK_FORMS: Final = MASK, *(quote + rb"\u2022" * 6 for quote in (rb"\u00ab", rb"\u00AB", rb"\xAB"))
-"""The mask, and its start as JSON, properties, and YAML libraries escape it."""
+"""The mask itself, and the start of the mask as JSON, properties, and YAML libraries escape it."""
 
 
 def check_config_content(content: bytes, field: str = "content") -> bytes:

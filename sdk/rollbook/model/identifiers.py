@@ -29,10 +29,10 @@ InstanceKey = NewType("InstanceKey", str)
 
 DEFAULT_NAMESPACE: Final = "public"
 UNSET_NAMESPACE: Final = DEFAULT_NAMESPACE.encode().decode()
-"""The default value of a namespace that a `Client` replaces with its own.
+"""Marks a namespace argument as omitted, so that a `Client` can substitute its own namespace.
 
 It equals ``public``, because that is what an omitted namespace means in a message or a stored record. It is a
-separate object, so that ``is`` can tell it from a ``public`` that a program has chosen.
+separate object, so that ``is`` can distinguish it from a ``public`` that a program has passed explicitly.
 """
 DEFAULT_GROUP: Final = "DEFAULT_GROUP"
 DEFAULT_CLUSTER: Final = "DEFAULT"

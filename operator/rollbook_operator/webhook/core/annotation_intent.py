@@ -1,6 +1,6 @@
 """Determines what a new pod's annotations were meant to request, even if they are misspelled.
 
-The webhook rejects a pod for a mistake in its annotations only if the pod asks for Rollbook.
+The webhook rejects a pod for a mistake in its annotations only if the pod requests registration or a sidecar.
 """
 
 import re
@@ -23,7 +23,10 @@ from rollbook_operator.core.pod_annotations import (
 from rollbook_operator.endpoint_slices.core.service_annotations import SERVICE_ANNOTATIONS
 
 _FOR_OTHER_KINDS: Final = (*config_map_parser.KNOWN_ANNOTATIONS, *SERVICE_ANNOTATIONS)
-"""Kustomize's ``commonAnnotations`` copies these annotations to pods that may not use Rollbook."""
+"""Annotations for ConfigMaps and Services.
+
+Kustomize's ``commonAnnotations`` also copies them to pods, so they do not show that a pod uses Rollbook.
+"""
 
 # A leading "x" is a common way to disable an annotation, so it is not a typo.
 _KEY: Final = re.compile(r"(?:([a-z]+)\.)??(?!x)([a-z-]{6,10})(?:[._-][a-z]{1,3})?[./]([^/]+)")
@@ -32,8 +35,8 @@ _KEY: Final = re.compile(r"(?:([a-z]+)\.)??(?!x)([a-z-]{6,10})(?:[._-][a-z]{1,3}
 def correct_prefix(key: str) -> str:
     """Return the annotation that a key with a misspelled prefix stands for, or an empty string.
 
-    The domain must be about one letter away from Rollbook's, and the rest of the key must also be familiar.
-    The webhook's match condition in the chart must cover all of these keys.
+    The domain must differ from Rollbook's by about one letter, and the rest of the key must resemble a known
+    annotation. The webhook's match condition in the chart must match every key that this function corrects.
     """
     found = _KEY.fullmatch(key.lower())
     if not found or key.startswith((PREFIX, METADATA_PREFIX, SERVICES_PREFIX)):
@@ -54,7 +57,8 @@ def asks_for_rollbook(annotations: Mapping[str, str]) -> bool:
         if key in _FOR_OTHER_KINDS or value.strip(", \t\n").lower() in {"", "false"}:
             continue
         if key.startswith(PREFIX):
-            # An invented name, such as rollbook.io/enabled, has no nearest spelling.
+            # An invented name, such as rollbook.io/enabled, resembles no annotation. Treat it as a request
+            # for a sidecar.
             meant = (
                 pod_annotations.find_nearest_annotation(key.removeprefix(PREFIX), min_similarity=0.7)
                 or INJECT

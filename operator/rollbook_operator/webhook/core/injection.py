@@ -297,7 +297,7 @@ def _report_mistakes(annotations: Mapping[str, str], mistakes: list[str]) -> Inj
 
 
 def _create_namespace_patch(pod: Mapping[str, Any], namespace: str) -> list[PatchOperation]:
-    """Pass an annotated namespace to the SDK, which otherwise follows the registry's namespace rules."""
+    """Pass the namespace annotation to the SDK, which otherwise uses the registry's namespace rules."""
     if NAMESPACE not in ((pod.get("metadata") or {}).get("annotations") or {}):
         return []
     variable = {"name": "ROLLBOOK_POD_NAMESPACE", "value": namespace}
@@ -458,8 +458,9 @@ def make_sidecar_environment(
             env.append(_variable_from_field("NODE_NAME", "spec.nodeName"))
     texts = {name: text for name, text in texts.items() if text and text != _SIDECAR_DEFAULTS.get(name)}
     if "SERVICE" not in texts or "NAMESPACE" in texts:
-        # This variable records the namespace of a pod that has no service, so that an edit of its annotation
-        # cannot move it. A sidecar that is pinned to the previous release also needs it for lookups.
+        # For a pod without a service, this variable records the namespace that the pod started in, so that
+        # editing its annotation later cannot move it. A sidecar image that is pinned to the previous release
+        # also needs the variable for lookups.
         texts["HOME_NAMESPACE"] = config.namespace
     # Escape "$" as "$$", because Kubernetes expands $(NAME) in environment variable values.
     env += [{"name": f"ROLLBOOK_{name}", "value": text.replace("$", "$$")} for name, text in texts.items()]

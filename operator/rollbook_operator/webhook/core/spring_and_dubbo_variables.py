@@ -81,7 +81,8 @@ def choose_relay_variables(
         addresses = [own[key] for key in map(normalize_name, client.address_names) if key in own]
         name, address = addresses[0] if addresses else ("", _ADDRESS)
         if _leads_to_relay(address, redirection):
-            # Dubbo's address contains its namespace and group, so never replace one that is known to work.
+            # Dubbo's address contains its namespace and group. Leave it unchanged if it already leads to the
+            # relay, or if --keep-dubbo-addresses is set.
             if not (_DUBBO_ADDRESS in client.variables and (addresses or keeps_dubbo_address)):
                 wanted |= client.variables
             continue

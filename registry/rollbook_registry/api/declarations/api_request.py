@@ -58,7 +58,7 @@ class ApiRequest(abc.ABC):
         """Return the body. Raise the error from `make_large_body_error` if it exceeds ``limit`` bytes."""
 
     async def identify_reader(self) -> ClientIdentity:
-        """Return the identity that decides what a response contains. Invalid credentials are anonymous."""
+        """Return the client's identity for filtering a response. Treat invalid credentials as anonymous."""
         try:
             return await self.authenticate()
         except Problem:
@@ -69,11 +69,14 @@ class ApiRequest(abc.ABC):
         return can_see_authors(await self.identify_reader())
 
     async def make_redactor(self) -> Redactor:
-        """Return `ServiceAccess.redact` for this client."""
+        """Return a function that removes the secret metadata that this client is not allowed to see."""
         return functools.partial(self.context.service_access.redact, await self.identify_reader())
 
     async def check_namespace_known(self, namespace: str, identity: ClientIdentity) -> None:
-        """Reject an authorized write to a misspelled namespace, unless it mirrors another system."""
+        """Reject an authorized write if its namespace appears to be misspelled.
+
+        The operator and the bridge are exempt, because they copy their namespaces from another system.
+        """
         known = self.context.known_namespaces
         is_exempt = identity.role in {Role.OPERATOR, Role.BRIDGE} or NEW_NAMESPACE_HEADER in self.headers
         if known.kube_api is None or is_exempt:

@@ -26,7 +26,7 @@ def explain_remedy(
     """Return the command or the chart value that allows the request, or an empty string if there is none.
 
     Args:
-        offer_alias: Returns the alias that would keep the application out of a namespace, if there is one.
+        offer_alias: Returns an alias that would map a denied namespace to the pod's own, if that would help.
     """
     if identity is not None and identity.service_account and isinstance(problem, MissingGrant):
         return _describe_missing_grant(problem, identity, offer_alias)
@@ -50,7 +50,7 @@ def _describe_missing_grant(problem: MissingGrant, identity: ClientIdentity, off
         return "To grant access, assign a role to the pod's service account."
     if problem.is_outside_namespaces:
         return _describe_missing_rule(identity, problem.key[0], offer_alias)
-    # A pod cannot write in its own namespace either, so an alias helps only with reads.
+    # An alias helps only with reads, because a pod also needs a role to write in its own namespace.
     alias = offer_alias(problem.key[0]) if problem.access == READ else None
     command = _make_role_command(problem, problem.key, identity)
     return f"{_describe_alias(alias)}To grant access, run: {command}"

@@ -48,8 +48,8 @@ class RelayedPod(NamedTuple):
             pod has not opted out of repeated entries.
         has_plain_lists: Whether the pod runs Spring but has opted out of repeated entries.
         known_addresses: The pod's addresses according to the API server, if the registry had to look them up.
-        namespace: The pod's Rollbook namespace. The sidecar chooses it and the `aliases`, which grants
-            nothing, because permissions are checked afterward.
+        namespace: The pod's Rollbook namespace. The sidecar supplies this value and `aliases`. Neither grants
+            access, because permissions are checked after the namespace is resolved.
     """
 
     uid: str
@@ -96,8 +96,9 @@ class RelayedPod(NamedTuple):
     def resolve_service_namespace(self, requested: str) -> str:
         """Resolve the namespace of a request about services, and deny it if the pod must not use it.
 
-        Pods can look up services everywhere, but a Nacos application's namespace is often a leftover in its
-        jar. Without this check, a caller in production could silently call the pods of another environment.
+        Pods can normally look up services in any namespace. However, a Nacos application often has a leftover
+        namespace, such as ``dev``, in its JAR file. Without this check, a caller in production could silently
+        call the pods of another environment.
         """
         namespace = self.resolve_namespace(requested)
         if self.identity is not None and self.is_restricted and namespace != self.namespace:
@@ -136,7 +137,7 @@ class RelayedPod(NamedTuple):
             self.pods.record_denial(self.uid, problem.detail, remedy)
 
     def _offer_alias(self, denied: str) -> NamespaceAlias | None:
-        """Return the alias that keeps the application in its pod's namespace, if it named another one."""
+        """Suggest an alias from the denied namespace to the pod's own, if the application requested it."""
         if self.identity is None or denied == self.namespace or not self.pods.has_named(self.uid, denied):
             return None
         return NamespaceAlias(self.identity.kubernetes_namespace, denied, self.namespace)
@@ -195,7 +196,7 @@ class RelayedPods:
             del self._resolutions[next(iter(self._resolutions))]
 
     def has_named(self, uid: str, namespace: str) -> bool:
-        """Return whether a pod has reached a namespace by naming it, rather than through an alias."""
+        """Return whether a pod has requested a namespace by its own name, rather than through an alias."""
         return self._resolutions.get(uid, {}).get(namespace) == Resolution(namespace, Reason.NAMED)
 
     def list_namespace_uses(self) -> list[NamespaceUse]:

@@ -184,7 +184,8 @@ class NacosUdpSubscribers:
         can_read = self._access.make_live_filter(identity)
         if identity.role in ANONYMOUS_ROLES:
             return can_read
-        # If a role changes which metadata the client can see, its next poll subscribes with the right query.
+        # If a role change affects which metadata the client can see, stop pushing to this subscription. The
+        # client's next poll subscribes again with the right query.
         return lambda key: (
             self._revocations.find_access_end(identity) is None
             and can_read(key)

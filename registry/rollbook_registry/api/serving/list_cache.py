@@ -229,7 +229,10 @@ def insert_instances(
 
 
 class ListQuery(NamedTuple):
-    """Secrets are omitted before the filter applies, so that a selector cannot test their values."""
+    """The options that determine the content of an instance list.
+
+    Secret metadata is removed before the filter applies, so that a selector cannot test its values.
+    """
 
     instance_filter: InstanceFilter = NO_FILTER
     hides_secrets: bool = False

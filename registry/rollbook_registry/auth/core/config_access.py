@@ -138,7 +138,10 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
         return has_dubbo_name(key) and any(matches_wildcards(each, key.namespace) for each in namespaces)
 
     def can_read_namespace(self, identity: ClientIdentity, namespace: str) -> bool:
-        """Return whether a client can read all of a namespace, or a pod can read part of its own."""
+        """Return whether a client can read all configurations in a namespace.
+
+        For a pod in one of its own namespaces, access to some of the configurations is enough.
+        """
         if self.can_read(identity, ConfigKey(namespace, WILDCARD, WILDCARD)):
             return True
         own = self._default_namespaces(identity.kubernetes_namespace) if identity.role is Role.POD else ()

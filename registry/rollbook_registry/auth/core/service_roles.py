@@ -77,7 +77,10 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
             self._refuse(identity, access, Phrase("service %(key)s", key=key), key)
 
     def check_pod_namespace(self, identity: ClientIdentity, namespace: str) -> None:
-        """Check that a rule or a role opens a namespace's services to a pod. Defaults do not count."""
+        """Check that a namespace rule or a role gives a pod access to a namespace's services.
+
+        The default permission of pods to look up all services is not sufficient.
+        """
         home, rules = identity.kubernetes_namespace, self._namespace_rules
         if not rules.rules or not {WILDCARD, namespace}.isdisjoint(rules.list_namespaces(home)):
             return
@@ -128,21 +131,21 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
     def hides_secrets(self, identity: ClientIdentity, key: ServiceKey) -> bool:
         """Return whether a client must receive a service's instances without their secret metadata.
 
-        Service accounts can look up every service by default, which must not reveal the credentials of a
-        namespace whose configurations they cannot read. This applies even if roles are not enforced.
+        By default, service accounts can look up every service. Those lookups must not reveal credentials from
+        a namespace whose configurations the account cannot read. This applies even if roles are not enforced.
         """
         return identity.role in _ACCOUNT_ROLES and not self._configs.can_read_namespace(
             identity, key.namespace
         )
 
     def make_secret_filter(self, identity: ClientIdentity) -> ServiceFilter:
-        """Return a filter for the services whose secrets are hidden, which follows changes to the roles."""
+        """Return a filter that matches the services whose secrets are hidden. It reflects role changes."""
         return (
             functools.partial(self.hides_secrets, identity) if identity.role in _ACCOUNT_ROLES else no_service
         )
 
     def redact[T](self, identity: ClientIdentity, key: ServiceKey, value: T) -> T:
-        """Return a service's instances, or a response that contains some, as the client can see them."""
+        """Remove secret metadata from instances or from a response, unless the client can see it."""
         return omit_secrets(value) if self.hides_secrets(identity, key) else value
 
     def make_filter(self, identity: ClientIdentity) -> ServiceFilter:

@@ -343,7 +343,7 @@ class ConfigCatalog:
         return served
 
     def find_type(self, config: StoredConfig) -> str:
-        """Return the type in which to display a proposal or an earlier version: the regular version's."""
+        """Return the type for displaying a proposal or an old version, preferring the regular version's."""
         formal = self.find_record(VersionKey(config.key.config))
         return (formal if formal is not None and not formal.is_deleted else config.record).type
 

@@ -51,8 +51,8 @@ def choose_base_version(catalog: ConfigCatalog, key: VersionKey, stated: int | N
 def check_rollout_is_current(catalog: ConfigCatalog, key: VersionKey, md5: str, stated: int | None) -> None:
     """Raise 409 if a rollout repeats an unfinished attempt and would undo a version published since then.
 
-    A new regular version ends the gray release of an interrupted rollout, so the base of that attempt is
-    found only in the release's history.
+    Publishing a regular version ends the gray release of an interrupted rollout. The version that the
+    interrupted rollout was based on must therefore be looked up in the gray release's history.
     """
     base, current = stated, get_current_version(catalog, key.config)
     if base is None:

@@ -80,7 +80,11 @@ def _make_examples(
 
 
 def _find_scope(key: ServiceKey | ConfigKey) -> dict[str, str]:
-    """Always name the namespace, because a sidecar and the SDK default to their pod's namespace."""
+    """Return the namespace and group arguments for a code example.
+
+    The namespace is included even if it is ``public``, because a sidecar and the SDK default to their pod's
+    namespace.
+    """
     return {"namespace": key.namespace} | ({} if key.group == DEFAULT_GROUP else {"group": key.group})
 
 

@@ -179,7 +179,7 @@ class Subscription:
 
     Attributes:
         by_name: Whether the client subscribed explicitly, rather than only through a pattern.
-        hides_secrets: Whether the list that the client has, and so every delta, omits secret metadata.
+        hides_secrets: Whether the client's current list omits secret metadata. Deltas must then omit it too.
         sent_version: The last version sent. A frame is in flight while this differs from ``acked_version``.
         sent_digest: The digest of the last `FullListFrame` sent, or ``None`` if the client may have another
             list.

@@ -14,7 +14,10 @@ def _contains_secret(line: str) -> bool:
 
 
 def omit_secrets[T](value: T) -> T:
-    """Return an instance, entry, or override without secret metadata, or a list or struct of such items."""
+    """Remove secret metadata from a copy of an instance, entry, or override.
+
+    ``value`` can also be a list or a struct that contains such items.
+    """
     result: Any = value
     if isinstance(value, list):
         result = [omit_secrets(item) for item in value]

@@ -33,7 +33,10 @@ because the client may have other listeners.
 """
 
 MAX_SPELLINGS: Final = 16
-"""The number of names under which one connection can listen in a namespace, which a wildcard alias allows."""
+"""Maximum number of names that one connection can use for the same Rollbook namespace.
+
+The limit is needed because a wildcard alias maps any number of names to one namespace.
+"""
 
 MAX_PUSHES: Final = 64
 """Maximum number of unacknowledged pushes per client.
@@ -93,7 +96,7 @@ class GrpcConfigListener(ConfigListener):
         self._fetching: set[ConfigKey] = set()
         """The configurations that a listen response reported as changed, which the client fetches next."""
         # Clients look up a pushed configuration under the namespace name that they subscribed with, such as
-        # "", "public", or an alias. Python clients share connections, which then use several names.
+        # "", "public", or an alias. Python clients share a connection, so it can use several names.
         self._spellings: dict[str, tuple[str, ...]] = dict.fromkeys(aliased_namespaces, ())
         self.is_closed = False
 

@@ -6,8 +6,9 @@ which can also contain subjects that have no Nacos equivalent. ``ROLE_ADMIN`` ha
 members are the users who have the administrator flag. Nacos has no action for ``propose`` access, so such a
 grant is listed, checked, and deleted as ``r``.
 
-To a Nacos script, ``viewer``, ``editor``, and ``pods`` are ordinary names. Its roles therefore start without
-permissions, and it cannot change a role whose special meaning Rollbook is using.
+The names ``viewer``, ``editor``, and ``pods`` are special in Rollbook but not in Nacos. A role that is
+created through the Nacos API therefore starts without permissions, even if it has one of these names. The
+Nacos API cannot change such a role while Rollbook relies on its special meaning.
 """
 
 import functools
@@ -63,7 +64,8 @@ class RoleHandlers:
     def __init__(self, roles: RoleService, users: UserService, settings: OidcSettings) -> None:
         self._roles = roles
         self._users = users
-        # These names apply even without a record, so creating or deleting one affects other clients.
+        # These roles take effect even without a stored record, so creating or deleting the record would
+        # change the permissions of other clients.
         mapped = BUILT_IN_ROLES.keys() & set().union(*settings.oidc_roles_by_group.values())
         self._reserved_names = {*mapped, POD_DEFAULTS_ROLE} if settings.has_service_accounts else mapped
 
@@ -176,7 +178,8 @@ class RoleHandlers:
             if grant in map(_as_seen_by_nacos, grants):
                 return grants
             if name in BUILT_IN_ROLES:
-                # Store the spelling, so that a role with only `*:*:*` is not mistaken for the built-in role.
+                # Store the resource string, so that a role whose only permission is `*:*:*` is not mistaken
+                # for the built-in role.
                 grant = msgspec.structs.replace(grant, resource=_format_resource(grant))
             return (*grants, grant)
 
@@ -218,7 +221,7 @@ class RoleHandlers:
 
 
 def _prepare_addition(name: str, role: RoleRecord | None) -> RoleRecord:
-    """Return the role to which a script adds a user or a permission. It never has the built-in grants."""
+    """Return the role to which a user or a permission can be added, without any built-in grants."""
     if role is None or role == BUILT_IN_ROLES.get(name):
         return RoleRecord()
     if is_built_in(name, role):

@@ -94,7 +94,10 @@ class AccessDenied(Exception):  # noqa: N818  # named after the response
 
 
 _WITHOUT_NAMESPACE: Final = re.compile(r"^/v1/cs/configs/listener$|/ns/(operator|ops)/|/health$")
-"""Calls that concern the whole server, and long polls, whose handler resolves the namespace of each entry."""
+"""Paths for which the router does not resolve a namespace.
+
+These are server-wide calls, and long polls, whose handler resolves the namespace of each entry itself.
+"""
 
 
 class NacosHttpApi:
