@@ -44,7 +44,7 @@ class OwnNamespace:
         if namespace is not UNSET_NAMESPACE:
             return namespace
         if not self.name:
-            raise RuntimeError("the pod's namespace is not known yet; name one, or await wait_connected()")
+            raise RuntimeError("the pod's namespace is not known yet; pass it, or await wait_connected()")
         return self.name
 
     def fill[T: Namespaced](self, item: T) -> T:

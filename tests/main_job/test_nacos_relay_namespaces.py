@@ -285,9 +285,9 @@ async def test_describe_doctor_and_the_console_show_what_each_workload_asked_for
     await read_config(client, "")
 
     expected = [
-        ("bank", "bank", "no alias matches, so the name means itself"),
+        ("bank", "bank", "no alias matches, so the name is used unchanged"),
         ("dev", "shop", "the alias shop/dev=. applies"),
-        ("public", "shop", "the default Nacos namespace means the pod's namespace"),
+        ("public", "shop", "the default Nacos namespace maps to the pod's namespace"),
     ]
     for output in await asyncio.gather(run_cli("describe", "orders", "-n", "shop"), run_cli("doctor")):
         for name, namespace, reason in expected:

@@ -48,9 +48,9 @@ class NamespaceUse(msgspec.Struct, frozen=True, order=True):
             case Reason.ALIAS:
                 return Phrase("the alias %(alias)s applies", alias=self.alias)
             case Reason.DEFAULT:
-                return Phrase("the default Nacos namespace means the pod's namespace")
+                return Phrase("the default Nacos namespace maps to the pod's namespace")
             case Reason.NAMED:
-                return Phrase("no alias matches, so the name means itself")
+                return Phrase("no alias matches, so the name is used unchanged")
 
     def describe(self) -> str:
         return f"asked for {self.requested} and got {self.namespace}, because {self.explain()}"

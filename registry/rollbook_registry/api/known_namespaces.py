@@ -84,8 +84,8 @@ class KnownNamespaces:
         # If the name is also another namespace's title, the CLI accepts it only with the id: prefix.
         argument = f"id:{name}" if self._find_titled(name) else name
         detail = Phrase(
-            "namespace %(name)s does not exist in Kubernetes, and no rule or record names it. To create it, "
-            "an administrator can run `%(command)s`",
+            "namespace %(name)s does not exist in Kubernetes, and no rule, alias, or record refers to it. To "
+            "create it, an administrator can run `%(command)s`",
             name=name,
             command=format_command(t"rollbook namespace set {argument}"),
         )

@@ -60,8 +60,8 @@ def _describe_missing_rule(identity: ClientIdentity, namespace: str, offer_alias
     return (
         f"{_describe_alias(offer_alias(namespace))}To share services and configurations with every other "
         f'environment that uses {namespace}, append "{identity.kubernetes_namespace}={namespace}/*" to '
-        f'{_RULES_VALUE}. Keep the existing entries, such as "*=./*". Then run helm upgrade, and recreate '
-        "the pod."
+        f'{_RULES_VALUE}. Keep the existing entries, such as "*=./*". After changing a value, run helm '
+        "upgrade, and recreate the pod."
     )
 
 
