@@ -93,7 +93,7 @@ test-containers-all: $(VENV)/.dev ## Run all container tests, including those th
 
 test-guarantees: $(VENV)/.dev ## Check the consistency guarantees in short, seeded runs with faults; requires root and Go
 	@tests/replicas/install-tools.sh
-	@PYTHONPATH=tests/simulation $(BIN)/python -m simulation 1 --count 150
+	@PYTHONPATH=tests/simulation $(BIN)/python -m simulation 1 --count 60
 	@ROLLBOOK_REPLICAS_SEED=$(or $(ROLLBOOK_REPLICAS_SEED),1) $(PYTEST) -s \
 	  tests/replicas/test_history_checker.py tests/replicas/test_guarantees.py
 

@@ -23,6 +23,7 @@ async def secured_registry(start_registry, tmp_path):
     )  # fmt: skip
 
 
+@pytest.mark.thorough
 async def test_clients_keep_working_after_their_first_token_expires(secured_registry, service):
     registry, client_pool = secured_registry
     # Start the clients concurrently. After a rejection, the Java client does not log in again for a minute.

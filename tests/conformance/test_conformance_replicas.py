@@ -52,6 +52,7 @@ async def test_discovery_works_across_replicas_and_survives_a_replica_crash(repl
     await three.wait_for_instances_on_all(f"{service}-later", lambda seen: len(seen) == len(GRPC))
 
 
+@pytest.mark.thorough
 async def test_configurations_stay_consistent_while_replicas_are_killed_in_turn(etcd, replicas):
     """Clients reach the latest version without reverting to older content or losing their cached copy."""
     three, client_pool = await replicas("--etcd-endpoints", ",".join(etcd.urls))

@@ -85,6 +85,7 @@ async def test_a_second_client_on_the_same_host_cannot_replace_the_first(start_r
         await first.sees_ports("carts", 3)
 
 
+@pytest.mark.thorough
 async def test_clients_stay_separate_with_tcp_forwarding(start_registry, tmp_path):
     registry, clients = await start_registry()
     async with haproxy(registry, tmp_path, TCP) as server:

@@ -80,13 +80,8 @@ async def respond_with_address(reader, writer):
             writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [
-        "gateway",
-        *(pytest.param(k, marks=pytest.mark.thorough) for k in ("spring", "spring4", "spring-ribbon")),
-    ],
-)
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["gateway", "spring", "spring4", "spring-ribbon"])
 async def test_spring_follows_an_override_slow_start_and_zones(start_registry, tmp_path, kind):
     async def call():
         if kind != "gateway":

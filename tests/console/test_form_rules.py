@@ -260,8 +260,9 @@ def mark_unless_sample(form):
     return () if name_form(form) in SAMPLE_FORMS else pytest.mark.thorough
 
 
-def for_forms(condition=lambda _: True):
-    return pytest.mark.parametrize("form", list(filter(condition, FORMS)), ids=name_form)
+def for_forms(condition=lambda _: True, mark=lambda _: ()):
+    forms = [pytest.param(form, marks=mark(form)) for form in FORMS if condition(form)]
+    return pytest.mark.parametrize("form", forms, ids=name_form)
 
 
 async def test_the_inventory_covers_every_form(routes):
@@ -276,10 +277,12 @@ async def test_the_inventory_covers_every_form(routes):
 @pytest.mark.parametrize(
     ("form", "call"),
     [
-        pytest.param(form, call, id=f"{name_form(form)}, {name}")
+        pytest.param(
+            form, call, id=f"{name_form(form)}, {name}", marks=mark_unless_sample(form) if index else ()
+        )
         for form in FORMS
         if not isinstance(form.rivals, Exempt)
-        for name, call in form.rivals.items()
+        for index, (name, call) in enumerate(form.rivals.items())
     ],
 )
 async def test_a_colleagues_change_is_not_undone(site, form, call):
@@ -326,7 +329,7 @@ async def test_going_back_from_a_review_keeps_the_draft_and_its_base(site):
     assert await content.input_value() == "a: 1\nb: 1\nc: 4\n"
 
 
-@for_forms(lambda form: form.compatible)
+@for_forms(lambda form: form.compatible, mark_unless_sample)
 async def test_a_colleagues_change_to_another_field_is_merged(site, form):
     await site.open(form)
     await site.change(form.compatible)
@@ -418,7 +421,7 @@ async def test_a_draft_survives_the_end_of_the_session(site, form, position):
     await site.check_result(form, before)
 
 
-@for_forms(lambda form: not isinstance(form.bad, Exempt))
+@for_forms(lambda form: not isinstance(form.bad, Exempt), mark_unless_sample)
 async def test_a_bad_value_returns_to_the_form(site, form):
     before = await site.open(form)
     position = next(

@@ -433,9 +433,10 @@ def _check_not_garbled(metadata: SourceFile, missing: Iterable[str], unlisted: I
     if expected and actual:
         raise Problem(
             "bad_value",
-            f"the file names do not match {metadata.name}: it lists {expected!r}, which is missing, but not "
-            f"{actual!r}. The names were probably garbled by a wrong encoding. Import the original export, "
-            "create the archive again with UTF-8 names, or correct the metadata if you renamed a file",
+            f"the file names do not match {metadata.name}: {expected!r} is listed but missing, and "
+            f"{actual!r} is not listed. The names were probably garbled by a wrong encoding. Import the "
+            "original export, create the archive again with UTF-8 names, or correct the metadata if you "
+            "renamed a file",
             field="file",
         )
 
