@@ -163,6 +163,7 @@ async def run_with_api_client(
                 if needs_server:
                     raise
                 api = ApiClient(server_choice.LOCAL_REGISTRY, http, **settings)
+        await server_choice.adopt_sidecar_namespace(api)
         api.scope["namespace"] = await resolve_namespace(api, api.scope["namespace"])
         try:
             await function(api)

@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 import yaml
 from tests.support.kubernetes.chart_renderer import REGISTRY, merge_values, nest_values, read_plan
+from tests.support.programs.doc_examples import read_namespace_steps
 
 import test_chart_rendering as rendering
 from rollbook_common.kubernetes.namespace_users import NamespaceUser
@@ -255,6 +256,13 @@ def test_the_oldest_chart_upgrades_with_the_same_values(charts, values, files):
     before, after = charts.render(values, *files, oldest=True), charts.render(values, *files)
     assert run_checks(observe_cluster(before), after) == ""
     assert read_access_settings(after) == read_access_settings(before)
+
+
+def test_the_oldest_chart_with_replaced_servers_upgrades_with_the_values_in_the_changelog(charts):
+    values, step = {"replacedNacosServers": ["nacos.infra"]}, read_namespace_steps()[2]
+    cluster = observe_cluster(charts.render(values, oldest=True))
+    assert read_printed_values(run_checks(cluster, charts.render(values))) == step
+    assert run_checks(cluster, charts.render(values | step)) == ""
 
 
 def test_the_oldest_chart_upgrades_with_its_reused_values(charts):

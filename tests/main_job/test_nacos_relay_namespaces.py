@@ -8,12 +8,15 @@ import re
 import sys
 from urllib.parse import unquote
 
+import msgspec
 import pytest
 from tests.support.nacos.grpc_client import ports
 from tests.support.nacos.relay_scene import INSTANCE_PATH, POD_IP, UID, Scene, register
 from tests.support.timeouts import TIMEOUT, until
 
 from rollbook.model.configs import compute_md5
+from rollbook_cli.diagnose.doctor.registry.nacos_clients import describe_namespace_uses
+from rollbook_common.api.nacos_clients import NacosClientReport, NamespaceUse
 from rollbook_common.kubernetes.pod_report_format import WORKLOAD_KEY, ReportedState
 
 pytestmark = pytest.mark.slow
@@ -231,14 +234,31 @@ async def test_a_denial_offers_both_an_alias_and_a_rule(start_scene, denied):
     (problem,) = await scene.problems()
     alias, rule = problem["remedy"].split(". ")[:2]
     assert (
-        alias
-        == 'To keep environments separate, add "shop/bank=shop" to the chart value nacosNamespaceAliases'
+        'with all the applications in it, add "shop/bank=shop" to the chart value nacosNamespaceAliases'
+        in alias
     )
-    assert 'with every other environment that uses bank, append "shop=bank/*"' in rule
+    assert 'with every other environment that uses it, append "shop=bank/*"' in rule
+    report = msgspec.convert(await scene.as_operator("GET", "/client-problems"), NacosClientReport)
+    ((level, _, detail, _),) = describe_namespace_uses(report)
+    assert (level, "asked for bank and was denied" in detail) == ("warning", True)
 
     await scene.sidecar.end()
     await scene.start_sidecar(NAMESPACE="shop", NACOS_ALIASES="shop/bank=shop")
     assert await read_config(await scene.connect(), "bank") == "from: shop"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_merged"),
+    [(["dev"], ["test"], True), (["dev"], ["public"], False), (["dev", "common"], ["dev"], False)],
+)
+def test_doctor_warns_if_aliases_merge_two_environments(first, second, is_merged):
+    uses = [
+        NamespaceUse(workload, name, "shop", "alias", "*/*=.")
+        for workload, names in (("shop/deployment/a", first), ("shop/deployment/b", second))
+        for name in names
+    ]
+    findings = describe_namespace_uses(NacosClientReport(namespace_uses=uses))
+    assert any("into shop: dev, test" in detail for _, _, detail, _ in findings) == is_merged
 
 
 async def test_a_denial_offers_only_a_rule_if_an_alias_has_led_to_the_namespace(start_scene):

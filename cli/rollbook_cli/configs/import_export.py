@@ -469,7 +469,10 @@ async def _publish_all(
         _check_content(archive, item)
     await warn_of_all_kept_clients(api, {_locate(api, item.config) for item in planned})
     for name in await find_unread_namespaces(api, {_locate(api, item.config).namespace for item in planned}):
-        advice = f"To give pods access, add a kubernetesNamespaces rule such as KUBERNETES_NAMESPACE={name}/*"
+        advice = (
+            f"To use your pods' namespace, add --map-namespace {name}=NAMESPACE. To give pods access to "
+            f"{name} instead, add a kubernetesNamespaces rule such as KUBERNETES_NAMESPACE={name}/*"
+        )
         if not isinstance(archive, ConfigArchive) and name in archive.namespaces:
             title = archive.namespaces[name][0].strip().lower()
             if title != name and (await fetch_pod_access(api, title)).is_preferred:

@@ -17,7 +17,7 @@ from click.core import ParameterSource
 lazy import aiohttp
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, format_url_host
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, format_url_host, is_loopback_host
 from rollbook.net.registry_address import guess_http_urls
 from rollbook_cli.connection.api_client import REPLICA_TIMEOUT, ApiClient, UnreachableError, parse_at_option
 from rollbook_cli.connection.context_file import read_contexts
@@ -32,6 +32,7 @@ class SidecarHealth(msgspec.Struct):
     """A sidecar's response to ``GET /healthz``. ``registry`` is the URL that its session is connected to."""
 
     registry: str = ""
+    namespace: str = ""
 
 
 def collect_global_options(context: click.Context) -> dict[str, Any]:
@@ -149,6 +150,18 @@ async def choose_server(http: aiohttp.ClientSession, **settings: Any) -> ApiClie
         if await _lists_services(registry):
             return registry
     return sidecar
+
+
+async def adopt_sidecar_namespace(api: ApiClient) -> None:
+    """If the user chose no namespace and the server is a sidecar, use the namespace of its application."""
+    if api.has_chosen_namespace or not is_loopback_host(urlsplit(api.url).hostname or ""):
+        return
+    # The command itself reports any error.
+    with contextlib.suppress(click.ClickException, TimeoutError):
+        async with asyncio.timeout(REPLICA_TIMEOUT):
+            health = await api.fetch_json("/healthz", SidecarHealth, scoped=False)
+        if health.namespace:
+            api.scope["namespace"], api.has_chosen_namespace = health.namespace, True
 
 
 async def _lists_services(registry: ApiClient) -> bool:

@@ -66,6 +66,7 @@ _REQUIRED_FIELDS: Final = {
 
 class _Metadata(msgspec.Struct, kw_only=True):
     name: str = ""
+    namespace: str = ""
 
 
 class _Manifest(msgspec.Struct, kw_only=True, rename="camel"):
@@ -102,6 +103,14 @@ def parse_manifest(document: Any, *, namespace: str, group: str) -> Record:
         raise bad_value("kind", manifest.kind, accepted)
     spec = _omit_empty_fields(manifest.spec, _inspect_type(kind))
     if kind not in NAMED_KINDS:
+        # In a custom resource, this field decides the namespace through rules that the CLI cannot see.
+        if "namespace" not in spec and manifest.metadata.namespace not in {"", namespace}:
+            raise Problem(
+                "bad_value",
+                f"metadata.namespace is {manifest.metadata.namespace!r}, but the selected namespace is "
+                f"{namespace}. Select the same namespace with --namespace, or set spec.namespace",
+                field="metadata.namespace",
+            )
         spec = {"namespace": namespace, "group": group, **spec}
     elif manifest.metadata.name:
         spec = {**spec, "name": manifest.metadata.name}

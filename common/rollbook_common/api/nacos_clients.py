@@ -35,6 +35,7 @@ class NamespaceUse(msgspec.Struct, frozen=True, order=True):
         workload: The Kubernetes namespace, kind, and name, such as `shop/deployment/orders`.
         requested: The Nacos namespace. The default namespace appears as `public`.
         alias: The alias that applied, if `reason` is `alias`.
+        is_denied: Whether a request was denied in the last 10 minutes, because no rule covers the namespace.
     """
 
     workload: str
@@ -42,6 +43,7 @@ class NamespaceUse(msgspec.Struct, frozen=True, order=True):
     namespace: str
     reason: Reason
     alias: str = ""
+    is_denied: bool = False
 
     def explain(self) -> Phrase:
         match self.reason:
@@ -53,6 +55,8 @@ class NamespaceUse(msgspec.Struct, frozen=True, order=True):
                 return Phrase("no alias matches, so the name is used unchanged")
 
     def describe(self) -> str:
+        if self.is_denied:
+            return f"asked for {self.requested} and was denied access to {self.namespace} ({self.explain()})"
         return f"asked for {self.requested} and got {self.namespace}, because {self.explain()}"
 
 

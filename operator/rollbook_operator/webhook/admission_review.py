@@ -108,7 +108,11 @@ def create_webhook_app(
             review.get("object") or {}, result, get_settings().registry, timeout=lookup_timeout(request.query)
         )
         result = record_notes(review.get("object") or {}, result)
-        return web.json_response(make_review_response(str(review["uid"]), result))
+        response = web.json_response(make_review_response(str(review["uid"]), result))
+        # The API server would keep using this connection while the pod terminates. Pods that are created just
+        # after an upgrade would then receive the previous settings, and keep them for as long as they run.
+        response.force_close()
+        return response
 
     app = web.Application(client_max_size=MAX_REVIEW_BYTES)
     app.router.add_post(MUTATE_PATH, mutate)

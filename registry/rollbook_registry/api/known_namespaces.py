@@ -56,6 +56,7 @@ class KnownNamespaces:
         named |= {alias.namespace for alias in settings.namespace_aliases}
         self._named = named - {WILDCARD, POD_NAMESPACE}
         """The namespaces that rules and aliases refer to by name, rather than through a wildcard."""
+        self._aliases = settings.namespace_aliases
         self._catalog = catalog
         self._configs = configs
         self._services = services
@@ -89,7 +90,13 @@ class KnownNamespaces:
             name=name,
             command=format_command(t"rollbook namespace set {argument}"),
         )
-        if similar := difflib.get_close_matches(name.lower(), visible, n=1):
+        if alias := next((str(each) for each in self._aliases if each.nacos_namespace == name), ""):
+            detail = Phrase(
+                "%(detail)s. However, the alias %(alias)s sends applications elsewhere",
+                detail=detail,
+                alias=alias,
+            )
+        elif similar := difflib.get_close_matches(name.lower(), visible, n=1):
             detail = Phrase("%(detail)s. Did you mean %(name)s?", detail=detail, name=visible[similar[0]])
         return Problem("bad_value", detail, field="namespace")
 

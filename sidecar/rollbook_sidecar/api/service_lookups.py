@@ -275,6 +275,7 @@ class LookupApi:
                 "age": int(self._cache.cache_age),
                 "registration": self._registrar.state,
                 "services": len(self._cache),
+                "namespace": self._default_namespace,
                 **self._describe_configs(),
             }
         )

@@ -125,6 +125,16 @@ async def test_the_manual_moves_an_environment(run, install):
     assert list_configs(registry) == {"public/app.yaml", "staging/app.yaml"}
 
 
+async def test_the_kubernetes_namespace_of_a_manifest_is_not_ignored(run, plain):
+    manifest = HEAD + "kind: Configuration\nmetadata: {namespace: prod}\nspec: {dataId: a, text: a%s}"
+    for options in ("", "-n staging"):
+        result = await run(f"apply -f - {options}", input=manifest % "", status=1)
+        assert "metadata.namespace is 'prod'" in result.stderr
+    await run("apply -f - -n prod", input=manifest % "")
+    await run("apply -f -", input=manifest % ", namespace: retail")
+    assert {name for name in list_configs(plain) if name.endswith("/a")} == {"prod/a", "retail/a"}
+
+
 async def test_pruning_stays_within_the_namespace_option(run, plain):
     manifest = HEAD + "kind: Configuration\nspec: {dataId: a, text: a, namespace: %s}"
     selected = {"ROLLBOOK_NAMESPACE": "staging"}
@@ -167,6 +177,7 @@ async def test_commands_reject_a_misspelled_namespace(run, install, typo):
 async def test_any_sign_of_intent_allows_the_first_write(run, install, kube):
     await install("shop=Retail/*", "tools=*/*", aliases=("tools/new=shared",))
     await run("config put app.yaml app.yaml -n shared")
+    assert "the alias tools/new=shared" in (await run("config put app.yaml app.yaml -n new", status=1)).stderr
     await run("config put app.yaml app.yaml -n Retail")
     assert UNKNOWN in (await run("config put app.yaml app.yaml -n new", status=1)).stderr
     kube.namespaces.add("new")

@@ -116,14 +116,16 @@ def read_other_values(
 
     variables = read_environment(find_container(webhook))
     servers = variables.get("ROLLBOOK_REPLACED_NACOS_SERVERS")
-    # The previous release has no such variable, and keeps Dubbo's addresses whenever it replaces servers.
-    keeps_addresses = variables.get("ROLLBOOK_KEEP_DUBBO_ADDRESSES", "true" if servers else "false")
+    keeps_addresses = variables.get("ROLLBOOK_KEEP_DUBBO_ADDRESSES")
     values = {
         "registry.service.type": service.get("spec", {}).get("type", "").removeprefix("ClusterIP"),
         "endpointSlices.enabled": "--endpoint-slices=true" in find_container(operator).get("args", ()),
         "replacedNacosServers": servers and servers.split(","),
         "keepDubboAddresses": keeps_addresses == "true",
     }
+    if servers and keeps_addresses is None:
+        # The previous release lacks these values, but acts as if they were set whenever it replaces servers.
+        values |= {"keepDubboAddresses": True, "nacosNamespaceAliases": ["*/public=public"]}
     return {path: value for path, value in values.items() if value}
 
 

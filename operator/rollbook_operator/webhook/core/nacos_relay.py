@@ -81,8 +81,8 @@ def plan_relay(
         plan.patch.extend(append_variables(f"/spec/containers/{index}", container, variables))
         plan.warnings.extend(
             f"{NACOS_CLIENT}: container {container.get('name')} sets {name}, so it keeps its own Nacos "
-            "settings; remove that setting or, if it has a host name rather than an IP address, add that "
-            "name to the chart value replacedNacosServers"
+            "settings; add its host name to the chart value replacedNacosServers, or change its host and "
+            f"port to 127.0.0.1:{RELAY_PORT}"
             for name in foreign
         )
     return plan

@@ -20,18 +20,25 @@ _DUBBO_GROUPS: Final = ("dubbo", "mapping")
 type _OfferAlias = Callable[[str], NamespaceAlias | None]
 
 
+def find_closed_namespace(problem: Problem) -> str:
+    """Return the Rollbook namespace that a denied request lacks a rule for, or an empty string."""
+    if isinstance(problem, MissingGrant) and problem.key is not None and problem.is_outside_namespaces:
+        return problem.key[0]
+    return problem.subject.partition("/")[0] if problem.setting == "--kubernetes-namespaces" else ""
+
+
 def explain_remedy(
     problem: Problem, identity: ClientIdentity | None, *, has_address: bool, offer_alias: _OfferAlias
 ) -> str:
     """Return the command or the chart value that allows the request, or an empty string if there is none.
 
     Args:
-        offer_alias: Returns an alias that would map a denied namespace to the pod's own, if that would help.
+        offer_alias: Returns the alias that would keep the application out of a namespace, if there is one.
     """
+    if identity is not None and (namespace := find_closed_namespace(problem)):
+        return _describe_alias(offer_alias(namespace)) + _describe_missing_rule(identity, namespace)
     if identity is not None and identity.service_account and isinstance(problem, MissingGrant):
         return _describe_missing_grant(problem, identity, offer_alias)
-    if identity is not None and problem.setting == "--kubernetes-namespaces":
-        return _describe_missing_rule(identity, problem.subject.partition("/")[0], offer_alias)
     if problem.setting in SETTINGS:
         value, advice = SETTINGS[problem.setting]
         return f"Check the chart value {value}. {advice}"
@@ -48,27 +55,27 @@ def join_remedies(remedies: Iterable[str]) -> str:
 def _describe_missing_grant(problem: MissingGrant, identity: ClientIdentity, offer_alias: _OfferAlias) -> str:
     if problem.key is None:
         return "To grant access, assign a role to the pod's service account."
-    if problem.is_outside_namespaces:
-        return _describe_missing_rule(identity, problem.key[0], offer_alias)
-    # An alias helps only with reads, because a pod also needs a role to write in its own namespace.
+    # A pod cannot write in its own namespace either, so an alias helps only with reads.
     alias = offer_alias(problem.key[0]) if problem.access == READ else None
     command = _make_role_command(problem, problem.key, identity)
     return f"{_describe_alias(alias)}To grant access, run: {command}"
 
 
-def _describe_missing_rule(identity: ClientIdentity, namespace: str, offer_alias: _OfferAlias) -> str:
+def _describe_missing_rule(identity: ClientIdentity, namespace: str) -> str:
     return (
-        f"{_describe_alias(offer_alias(namespace))}To share services and configurations with every other "
-        f'environment that uses {namespace}, append "{identity.kubernetes_namespace}={namespace}/*" to '
-        f'{_RULES_VALUE}. Keep the existing entries, such as "*=./*". After changing a value, run helm '
-        "upgrade, and recreate the pod."
+        "To share the requested namespace with every other environment that uses it, append "
+        f'"{identity.kubernetes_namespace}={namespace}/*" to {_RULES_VALUE}. Keep the existing entries, such '
+        'as "*=./*". After changing a value, run helm upgrade, and recreate the pod.'
     )
 
 
 def _describe_alias(alias: NamespaceAlias | None) -> str:
     if alias is None:
         return ""
-    return f'To keep environments separate, add "{alias}" to the chart value nacosNamespaceAliases. '
+    return (
+        "To share only the pod's own namespace, with all the applications in it, add "
+        f'"{alias}" to the chart value nacosNamespaceAliases. '
+    )
 
 
 def _make_role_command(problem: MissingGrant, key: tuple[str, str, str], identity: ClientIdentity) -> str:

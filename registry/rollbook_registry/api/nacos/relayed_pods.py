@@ -21,7 +21,7 @@ from rollbook_common.nacos.namespace_aliases import (
     resolve_nacos_namespace,
 )
 from rollbook_registry.api.nacos.client_kinds import find_client_kind
-from rollbook_registry.api.nacos.denial_remedies import explain_remedy, join_remedies
+from rollbook_registry.api.nacos.denial_remedies import explain_remedy, find_closed_namespace, join_remedies
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.service_roles import ServiceAccess
@@ -134,7 +134,7 @@ class RelayedPod(NamedTuple):
             remedy = explain_remedy(
                 problem, self.identity, has_address=bool(self.addresses), offer_alias=self._offer_alias
             )
-            self.pods.record_denial(self.uid, problem.detail, remedy)
+            self.pods.record_denial(self.uid, problem.detail, remedy, find_closed_namespace(problem))
 
     def _offer_alias(self, denied: str) -> NamespaceAlias | None:
         """Suggest an alias from the denied namespace to the pod's own, if the application requested it."""
@@ -146,6 +146,12 @@ class RelayedPod(NamedTuple):
 def get_relayed_pod(connection: MonitoredConnection | None) -> RelayedPod | None:
     pod = connection.relayed_pod if connection is not None else None
     return pod if isinstance(pod, RelayedPod) else None
+
+
+class _Denial(NamedTuple):
+    at: float
+    detail: str
+    closed_namespace: str
 
 
 class RelayedPods:
@@ -169,7 +175,7 @@ class RelayedPods:
         self.recorded_since = recorded_since
         self.connected: set[str] = set()
         self._clock = clock
-        self._denials: dict[str, dict[str, tuple[float, str]]] = {}
+        self._denials: dict[str, dict[str, _Denial]] = {}
         self._interrupted_periods: dict[str, str] = {}
         self._resolutions: dict[str, dict[str, Resolution]] = {}
 
@@ -200,30 +206,36 @@ class RelayedPods:
         return self._resolutions.get(uid, {}).get(namespace) == Resolution(namespace, Reason.NAMED)
 
     def list_namespace_uses(self) -> list[NamespaceUse]:
-        uses = {
-            NamespaceUse(pod.workload, clean_text(name), clean_text(got.namespace), got.reason, got.alias)
-            for uid, resolutions in self._resolutions.items()
-            if (pod := self.index.find_pod(uid)) and not pod.is_stopping
-            for name, got in resolutions.items()
-        }
+        uses = set()
+        for uid, resolutions in self._resolutions.items():
+            pod = self.index.find_pod(uid)
+            if pod is None or pod.is_stopping:
+                continue
+            closed = {each.closed_namespace for each in self._find_recent_denials(uid).values()}
+            for name, (namespace, reason, alias) in resolutions.items():
+                names = clean_text(name), clean_text(namespace)
+                uses.add(NamespaceUse(pod.workload, *names, reason, alias, is_denied=namespace in closed))
         return list(uses)
 
-    def record_denial(self, uid: str, detail: str, remedy: str) -> None:
+    def record_denial(self, uid: str, detail: str, remedy: str, closed_namespace: str) -> None:
         """Remember a pod's latest denial for each remedy, because an application can need several grants."""
         denials = self._denials[uid] = self._denials.pop(uid, {})
         remedy = clean_text(remedy)
         denials.pop(remedy, None)
-        denials[remedy] = self._clock(), clean_text(detail)
+        denials[remedy] = _Denial(self._clock(), clean_text(detail), closed_namespace)
         if len(denials) > MAX_REMEDIES:
             del denials[next(iter(denials))]
         if len(self._denials) > MAX_DENIALS:
             del self._denials[next(iter(self._denials))]
 
-    def list_denials(self) -> list[ConnectionProblem]:
+    def _find_recent_denials(self, uid: str) -> dict[str, _Denial]:
         since = self._clock() - DENIAL_TTL
+        return {remedy: each for remedy, each in self._denials.get(uid, {}).items() if each.at > since}
+
+    def list_denials(self) -> list[ConnectionProblem]:
         problems = []
-        for uid, denials in self._denials.items():
-            recent = {remedy: detail for remedy, (at, detail) in denials.items() if at > since}
+        for uid in self._denials:
+            recent = {remedy: each.detail for remedy, each in self._find_recent_denials(uid).items()}
             if recent and (pod := self.index.find_pod(uid)):
                 # Limit the length, so that an Event still has room for the remedies.
                 denial = clean_text("; ".join(reversed(recent.values())))

@@ -78,6 +78,8 @@ async def post_review(webhook, kube_server, body):
             f"https://127.0.0.1:{webhook.port}/mutate", json=body, ssl=context, server_hostname=NAME
         ) as response,
     ):
+        # Otherwise, the API server would keep calling a terminating pod that has the previous settings.
+        assert response.status != 200 or response.headers["Connection"] == "close"
         return response.status, await response.json(content_type=None)
 
 

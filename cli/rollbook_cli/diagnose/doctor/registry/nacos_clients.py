@@ -2,17 +2,33 @@
 
 from collections import defaultdict
 from collections.abc import Iterator
+from itertools import combinations
 
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_cli.diagnose.doctor.findings import ClusterFinding
 from rollbook_common.api.nacos_clients import NacosClientReport
 
 
 def describe_namespace_uses(report: NacosClientReport) -> Iterator[ClusterFinding]:
     workloads = defaultdict(list)
+    # For each Rollbook namespace, the names under which each workload reaches it through an alias.
+    aliased: defaultdict[str, defaultdict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for use in report.namespace_uses:
-        workloads[use.describe()].append(use.workload)
-    for text, names in workloads.items():
-        yield "ok", "Nacos namespace", f"{', '.join(names)} {text}", ""
+        workloads[use.is_denied, use.describe()].append(use.workload)
+        if use.alias and use.requested != DEFAULT_NAMESPACE:
+            aliased[use.namespace][use.workload].add(use.requested)
+    for (is_denied, text), names in workloads.items():
+        yield "warning" if is_denied else "ok", "Nacos namespace", f"{', '.join(names)} {text}", ""
+    for namespace, by_workload in aliased.items():
+        choices = set(map(frozenset, by_workload.values()))
+        if any(first.isdisjoint(second) for first, second in combinations(choices, 2)):
+            merged = ", ".join(sorted(set[str]().union(*choices)))
+            yield (
+                "warning",
+                "Nacos namespace",
+                f"aliases merge applications that ask for different namespaces into {namespace}: {merged}",
+                "If these are separate environments, replace the aliases with kubernetesNamespaces rules.",
+            )
 
 
 def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:
