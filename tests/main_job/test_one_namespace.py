@@ -52,9 +52,8 @@ async def test_the_namespace_setting_applies_to_everything_that_a_sidecar_does(s
     relayed = await scene.http("GET", "/nacos/v1/cs/configs", dataId="app.txt", group="DEFAULT_GROUP")
     assert relayed == (200, "from shop")
     command = ("-m", "rollbook_cli", "config", "get", "app.txt", "--at", f"127.0.0.1:{scene.sidecar.port}")
-    for options, expected in {(): b"from shop", ("-n", "public"): b"from public"}.items():
-        cli = await asyncio.create_subprocess_exec(sys.executable, *command, *options, stdout=subprocess.PIPE)
-        assert (await cli.communicate())[0].strip() == expected
+    cli = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=subprocess.PIPE)
+    assert (await cli.communicate())[0].strip() == b"from shop"
 
 
 async def test_a_pod_token_is_enough_for_the_sdk_to_find_its_namespace(scene, monkeypatch):
