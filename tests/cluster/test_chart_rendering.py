@@ -1341,6 +1341,12 @@ def test_the_webhook_and_the_registry_receive_the_aliases(objects):
         assert "--nacos-namespace-aliases=prod/dev=prod,*/*=." in arguments
 
 
+@pytest.mark.parametrize(("auth", "rules"), [("kubernetes", "*=./*"), ("none", "*=./*,*=*/*")])
+def test_the_webhook_permits_the_same_namespaces_as_the_registry(objects, auth, rules):
+    webhook = objects({"registry": {"auth": auth}})["Deployment/rollbook-webhook"]
+    assert f"--kubernetes-namespaces={rules}" in webhook["spec"]["template"]["spec"]["containers"][0]["args"]
+
+
 def test_the_webhook_receives_the_replaced_servers(objects):
     servers = ["nacos.infra:8848", "nacos://a:8848,b", "[fd00::1]:8848"]
     webhook = objects({"replacedNacosServers": servers})["Deployment/rollbook-webhook"]

@@ -323,7 +323,6 @@ def test_a_pod_in_another_namespace_is_kept_out(production, kubectl, namespace):
     for kind in specs:
         wait_for_denial("get", kind, "orders", "--output=jsonpath={.status}")
     wait_for_denial("get", "events", "--field-selector=involvedObject.kind=ConfigMap")
-    name = other.pods("annotated")[0]["metadata"]["name"]
-    wait_for_denial("get", "events", f"--field-selector=involvedObject.name={name}")
+    wait_for_denial("get", "events", "--field-selector=reason=FailedCreate", text="kubernetesNamespaces")
     wait_for_denial("logs", "deployment/mounting", "-c", "rollbook-sidecar", text="not allowed to read")
     assert_requests_are_denied(production, ip, other.token("plain"), pod["metadata"]["uid"])

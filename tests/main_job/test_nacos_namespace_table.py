@@ -26,6 +26,7 @@ from tests.support.timeouts import TIMEOUT
 
 from rollbook.model.configs import compute_md5
 from rollbook.model.identifiers import ServiceKey
+from rollbook.model.instances import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.nacos.namespace_aliases import parse_aliases
 from rollbook_common.net.nacos_servers import parse_servers
@@ -89,7 +90,9 @@ class Environments:
             await self.publish(namespace)
 
     async def add_instance(self, namespace, service, port):
-        body = json.dumps({"ip": "127.0.0.9", "port": port})
+        # Nothing sends heartbeats for this instance, so it must outlast the test.
+        timeouts = {UNHEALTHY_AFTER_KEY: "1000000", REMOVE_AFTER_KEY: "3000000"}
+        body = json.dumps({"ip": "127.0.0.9", "port": port, "metadata": timeouts})
         await self.scene.as_operator("POST", f"/services/{service}/instances?namespace={namespace}", body)
 
     async def publish(self, namespace):

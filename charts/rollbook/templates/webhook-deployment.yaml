@@ -47,7 +47,8 @@ spec:
             {{- end }}
             - --audience={{ .Values.audience }}
             {{- with include "rollbook.namespaceRules" . }}
-            - {{ printf "--kubernetes-namespaces=%s" . | quote }}
+            {{- /* Without authentication, the registry permits every namespace, so the webhook must too. */}}
+            - {{ printf "--kubernetes-namespaces=%s%s" . (ternary ",*=*/*" "" (eq $.Values.registry.auth "none")) | quote }}
             {{- end }}
             {{- with .Values.nacosNamespaceAliases }}
             - {{ printf "--nacos-namespace-aliases=%s" (join "," .) | quote }}

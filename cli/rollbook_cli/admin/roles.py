@@ -372,6 +372,8 @@ async def _change_entries(api: ApiClient, name: str, named: Role, *, is_addition
             raise click.ClickException(
                 f"the built-in role {name} needs a permission; to revoke it, remove its members"
             )
+        if is_addition and name in BUILT_IN_ROLES and not role.built_in:
+            click.echo(f"Warning: {name} has its own permissions instead of the built-in ones", err=True)
         role.role = role.built_in = msgspec.UNSET
         await api.send_json("PUT", role_url_path(name), Role, role, headers=unchanged, scoped=False)
         return changed

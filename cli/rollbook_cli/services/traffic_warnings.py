@@ -199,8 +199,11 @@ async def warn_of_remaining_overrides(
 
 def format_delete_command(override: OverrideListed) -> str:
     scope = {"namespace": override.namespace, "group": override.group}
-    command = t"rollbook override delete --exact {override.service} {override.key}"
-    return format_follow_up(command, online=override.override.enabled is False, **scope)
+    return format_follow_up(
+        t"rollbook override delete --exact {override.service} {override.key}",
+        online=override.override.enabled is False,
+        **scope,
+    )
 
 
 async def warn_of_last_instance(api: ApiClient, service: str, keys: Collection[str]) -> None:

@@ -13,7 +13,7 @@ OPTION_GROUPS: Final = (
         "Injected sidecar",
         common="--sidecar-image --sidecar-registry --sidecar-resources",
         advanced="--sidecar-* --ca-config-map --kubernetes-namespaces --audience --configs "
-        "--replaced-nacos-servers",
+        "--nacos-namespace-aliases --replaced-nacos-servers --keep-dubbo-addresses",
     ),
     OptionGroup(
         "Admission webhook",

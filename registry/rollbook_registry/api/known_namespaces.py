@@ -3,6 +3,7 @@
 import asyncio
 import re
 import time
+from collections.abc import Callable
 from typing import Final
 lazy import difflib
 
@@ -42,15 +43,20 @@ class KnownNamespaces:
     A namespace is known if it exists in Kubernetes, if it has records, or if a rule, an alias, or one of the
     client's roles refers to it. If that cannot be determined, the write is accepted.
 
-    Attributes:
-        kube_api: The client for the API server, which the registry has only with ``--auth kubernetes``.
+    Args:
+        get_kube_api: Returns the API server's client, which exists only with ``--auth kubernetes``.
     """
 
     def __init__(
-        self, settings: ApiSettings, catalog: Catalog, configs: ConfigCenter, services: ServiceAccess
+        self,
+        settings: ApiSettings,
+        catalog: Catalog,
+        configs: ConfigCenter,
+        services: ServiceAccess,
+        get_kube_api: Callable[[], ApiServerClient | None] = lambda: None,
     ) -> None:
         self.is_on_kubernetes = bool(settings.namespace_rules.rules) or settings.has_service_accounts
-        self.kube_api: ApiServerClient | None = None
+        self.get_kube_api = get_kube_api
         self._rules = settings.namespace_rules
         named = {rule.registry_namespace(rule.kubernetes_namespace) for rule in self._rules.rules}
         named |= {alias.namespace for alias in settings.namespace_aliases}
@@ -150,7 +156,8 @@ class KnownNamespaces:
         """Return whether a Kubernetes namespace exists, or ``None`` if that cannot be determined."""
         if not KUBERNETES_NAMESPACE_REGEX.fullmatch(name):
             return False
-        if self.kube_api is None or client.role is Role.ANONYMOUS:
+        kube_api = self.get_kube_api()
+        if kube_api is None or client.role is Role.ANONYMOUS:
             return None
         # Send one request at a time, so that clients cannot flood the API server.
         async with self._lookup_lock:
@@ -158,7 +165,7 @@ class KnownNamespaces:
                 return None
             try:
                 async with asyncio.timeout(LOOKUP_TIMEOUT):
-                    await self.kube_api.get(f"/api/v1/namespaces/{name}")
+                    await kube_api.get(f"/api/v1/namespaces/{name}")
             except (ApiServerError, aiohttp.ClientError, OSError, ValueError) as error:
                 if str(error).startswith("404 NotFound"):
                     return False

@@ -50,6 +50,7 @@ from rollbook_registry.storage.volume_detection import is_on_empty_dir
 from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 from rollbook_registry.transport.metrics import TransportMetrics
 from rollbook_registry.transport.tls import ServerCertificateFiles
+lazy from rollbook_registry.auth.api_server_client import ApiServerClient
 lazy from rollbook_registry.backups.monitor import BackupMonitor, RemoteBackupMonitor
 lazy from rollbook_registry.backups.schedule import BackupSchedule
 lazy from rollbook_registry.notifications.sender import Notifier
@@ -66,8 +67,11 @@ class RegistryComponents:
     a registry. `RegistryServer` does all of that.
     """
 
-    def __init__(self, settings: RegistrySettings, supervisor: TaskSupervisor | None = None) -> None:
+    def __init__(
+        self, settings: RegistrySettings, kube_api: ApiServerClient | None, supervisor: TaskSupervisor | None
+    ) -> None:
         self.settings = settings
+        self._kube_api = kube_api
         self.supervisor = supervisor or TaskSupervisor()
         metrics = self.metrics = MetricsRegistry()
         self.runtime_metrics = RuntimeMetrics(metrics)
@@ -120,7 +124,7 @@ class RegistryComponents:
             metrics=ApiMetrics(metrics),
             service_access=self.service_access,
             known_namespaces=KnownNamespaces(
-                settings, self.registry.catalog, self.configs, self.service_access
+                settings, self.registry.catalog, self.configs, self.service_access, lambda: self._kube_api
             ),
             availability=self.availability,
             has_temporary_records=is_data_dir_temporary and not settings.etcd_endpoints,

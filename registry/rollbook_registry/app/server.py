@@ -92,8 +92,7 @@ class RegistryServer(RegistryComponents):
         *,
         supervisor: TaskSupervisor | None = None,
     ) -> None:
-        super().__init__(settings, supervisor)
-        self._kube_api = kube_api
+        super().__init__(settings, kube_api, supervisor)
         self._stack = contextlib.AsyncExitStack()
         self._ports = HttpPorts(settings, self.connection_monitor, self.certificates, self._stack)
         self.connections = self._ports.connections
@@ -140,7 +139,7 @@ class RegistryServer(RegistryComponents):
         authenticator = await self._stack.enter_async_context(
             open_authenticator(settings, settings.data_dir, self.logins, self._kube_api)
         )
-        self.api.known_namespaces.kube_api = authenticator.kube_api if authenticator else None
+        self._kube_api = authenticator.kube_api if authenticator else None
         self._stack.enter_context(lock_directory(settings.data_dir))
         saved = await self.snapshots.load_state()
         self._stack.push_async_callback(self.snapshots.close)

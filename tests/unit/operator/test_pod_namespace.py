@@ -27,7 +27,7 @@ def parse_rules(*texts):
     return NamespaceRules.parse_rules(texts, "--kubernetes-namespaces")
 
 
-OWN, NO_RULES = parse_rules("*=./*"), parse_rules()
+OWN, NO_RULES = parse_rules("*=./*", "shop=staging/*", "shop=public/*"), parse_rules()
 
 
 def admit(pod, rules=OWN, **settings):
@@ -99,6 +99,19 @@ def test_the_annotation_alone_gives_the_sdk_its_namespace():
     assert admit(pod) == pod
     pod["metadata"]["annotations"][NAMESPACE] = "test"
     assert read_application_variables(admit(pod)) == {"ROLLBOOK_POD_NAMESPACE": "test"}
+
+
+@pytest.mark.parametrize("annotations", [REGISTERED, WITHOUT_SIDECAR], ids=["sidecar", "no sidecar"])
+def test_a_pod_that_could_not_register_in_its_annotated_namespace_is_rejected(annotations):
+    def review(rules):
+        pod = make_pod(annotations={f"rollbook.io/{name}": value for name, value in wanted.items()})
+        return inject_sidecar(
+            pod, dataclasses.replace(SETTINGS, namespace_rules=rules), "secret", "shop"
+        ).denial
+
+    wanted = annotations | {"namespace": "stagign"}
+    assert "'stagign': must be a namespace that kubernetesNamespaces permits (shop, staging," in review(OWN)
+    assert review(NO_RULES) == review(parse_rules("*=./*", "*=*/*")) == ""
 
 
 def test_a_subscription_can_name_another_namespace():

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook.patterns import WILDCARD
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import encode_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
@@ -286,6 +287,13 @@ def _read_config(
         f"unknown annotation {key}: did you mean {meant}?" for key in own if (meant := correct_prefix(key))
     ]
     mistakes += map(str, problems)
+    if isinstance(config, PodConfig) and config.register and NAMESPACE in own:
+        # The registry would deny the pod, which would still become ready and replace the working pods.
+        rules = settings.namespace_rules
+        permitted = rules.list_namespaces(kubernetes_namespace)
+        if rules.rules and {WILDCARD, config.namespace}.isdisjoint(permitted):
+            accepted = f"a namespace that kubernetesNamespaces permits ({', '.join(permitted) or 'none'})"
+            mistakes.append(str(pod_annotations.AnnotationProblem(NAMESPACE, own[NAMESPACE], accepted)))
     return mistakes if mistakes or isinstance(config, list) else config
 
 

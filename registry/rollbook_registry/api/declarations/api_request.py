@@ -79,7 +79,7 @@ class ApiRequest(abc.ABC):
         """
         known = self.context.known_namespaces
         is_exempt = identity.role in {Role.OPERATOR, Role.BRIDGE} or NEW_NAMESPACE_HEADER in self.headers
-        if known.kube_api is None or is_exempt:
+        if known.get_kube_api() is None or is_exempt:
             return
         if problem := await known.find_problem(namespace, identity):
             raise problem

@@ -137,6 +137,12 @@ async def test_add_preserves_a_change_made_after_it_read_the_role(roles, monkeyp
     assert (roles.stored["team"].users, roles.stored["team"].anonymous) == (("root", "ann"), True)
 
 
+async def test_add_warns_if_a_built_in_name_has_other_permissions(roles):
+    await roles.run("set editor --user root --read a")
+    assert "instead of the built-in ones" in (await roles.run("add editor --user ann")).stderr
+    assert (await roles.run("add viewer --user ann")).stderr == ""
+
+
 async def test_a_rejected_change_leaves_the_roles_as_they_were(roles):
     await roles.run("add viewer --user ann")
     before = dict(roles.stored)

@@ -161,8 +161,11 @@ def test_unparsable_content_is_reported_with_its_side(config_type, content, reas
 
 def test_comparing_and_promoting_leave_no_reference_cycles():
     sides = "a: &a {x: [1, {id: b}]}\nb: *a\nc: {d: 1}\n", "a: {x: [2]}\nb: {x: [2]}\n"
-    compare(*sides)
-    gc.collect()
+    first = compare(*sides)
+    promote(first, first.differences)  # The first call can import modules.
+    # Garbage from earlier tests can take several collections to free.
+    while gc.collect():
+        pass
     comparison = compare(*sides)
     promote(comparison, comparison.differences)
     del comparison

@@ -337,7 +337,7 @@ def test_readiness_gate_needs_registration(pod):
 
 
 def test_sidecar_namespace_comes_from_the_rules(pod):
-    made, scopes = make_unscheduled_pod(pod), NamespaceRules.parse_rules(["*=./*"], "x")
+    made, scopes = make_unscheduled_pod(pod), NamespaceRules.parse_rules(["*=./*", "*=test/*"], "x")
     settings = dataclasses.replace(SETTINGS, namespace_rules=scopes)
 
     def env(pod):

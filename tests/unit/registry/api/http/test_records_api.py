@@ -297,7 +297,7 @@ async def test_persistent_instances_are_listed_and_deleted_without_affecting_oth
     await write_instance(registry, weight=2)
     await write_instance(registry, path=f"{INSTANCES}?namespace=n")
     _, body, _ = await registry.request("GET", "/persistent-instances")
-    assert [d["entry"].get("namespace") for d in body["definitions"]] == [None, "n"]
+    assert [d["entry"]["namespace"] for d in body["definitions"]] == ["public", "n"]
     _, body, _ = await registry.request("GET", "/persistent-instances?namespace=public")
     (definition,) = body["definitions"]
     assert (definition["entry"]["weight"], definition["check"]) == (2.0, UNCHECKED)
