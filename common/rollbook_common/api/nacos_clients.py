@@ -34,6 +34,7 @@ class NamespaceUse(msgspec.Struct, frozen=True, order=True):
     Attributes:
         workload: The Kubernetes namespace, kind, and name, such as `shop/deployment/orders`.
         requested: The Nacos namespace. The default namespace appears as `public`.
+        reason: `alias`, `default` for the default Nacos namespace, or `named` for any other name.
         alias: The alias that applied, if `reason` is `alias`.
         is_denied: Whether a request was denied in the last 10 minutes, because no rule covers the namespace.
     """
@@ -41,7 +42,7 @@ class NamespaceUse(msgspec.Struct, frozen=True, order=True):
     workload: str
     requested: str
     namespace: str
-    reason: Reason
+    reason: str
     alias: str = ""
     is_denied: bool = False
 
@@ -51,7 +52,7 @@ class NamespaceUse(msgspec.Struct, frozen=True, order=True):
                 return Phrase("the alias %(alias)s applies", alias=self.alias)
             case Reason.DEFAULT:
                 return Phrase("the default Nacos namespace maps to the pod's namespace")
-            case Reason.NAMED:
+            case _:
                 return Phrase("no alias matches, so the name is used unchanged")
 
     def describe(self) -> str:
