@@ -228,7 +228,7 @@ def test_a_registry_without_a_volume_upgrades_only_after_the_step_in_the_changel
         """Take the options from the changelog, so that the test fails if its commands do not work."""
         changelog = (ROOT / "CHANGELOG.md").read_text()
         (option,) = re.findall(r"\$ helm upgrade .* --set (\S+) --wait", changelog)
-        (secret,) = re.findall(r"\$ kubectl -n rollbook delete secret (\S+)", changelog)
+        (secret,) = re.findall(r"`kubectl -n rollbook delete secret (\S+)`", changelog)
         upgrade(
             helm, previous_images, "--set=registry.persistence.enabled=true", "--set", option, chart=chart
         )

@@ -98,8 +98,9 @@ class KnownNamespaces:
         )
         if alias := next((str(each) for each in self._aliases if each.nacos_namespace == name), ""):
             detail = Phrase(
-                "%(detail)s. However, the alias %(alias)s sends applications elsewhere",
-                detail=detail,
+                "no pod would see namespace %(name)s, because the alias %(alias)s maps that name to another "
+                "namespace. Write to that namespace instead",
+                name=name,
                 alias=alias,
             )
         elif similar := difflib.get_close_matches(name.lower(), visible, n=1):

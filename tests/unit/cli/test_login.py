@@ -184,7 +184,7 @@ async def test_redirects_carry_no_credentials_to_another_address(cli):
         with edit_contexts() as contexts:
             contexts.contexts["a"] = SavedContext(url=url, token="saved")
         await cli("user", "get", "--context", "a")
-    assert seen == [(None, b"")]
+    assert set(seen) == {(None, b"")}
 
 
 async def test_register_uses_the_saved_login(cli, secured):

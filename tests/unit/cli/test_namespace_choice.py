@@ -175,9 +175,9 @@ async def test_commands_reject_a_misspelled_namespace(run, install, typo):
 
 
 async def test_any_sign_of_intent_allows_the_first_write(run, install, kube):
-    await install("shop=Retail/*", "tools=*/*", aliases=("tools/new=shared",))
+    await install("shop=Retail/*", "tools=*/*", aliases=("tools/old=shared",))
     await run("config put app.yaml app.yaml -n shared")
-    assert "the alias tools/new=shared" in (await run("config put app.yaml app.yaml -n new", status=1)).stderr
+    assert "the alias tools/old=shared" in (await run("config put app.yaml app.yaml -n old", status=1)).stderr
     await run("config put app.yaml app.yaml -n Retail")
     assert UNKNOWN in (await run("config put app.yaml app.yaml -n new", status=1)).stderr
     kube.namespaces.add("new")
