@@ -53,6 +53,7 @@ class FastPathHead(NamedTuple):
         access_token: the ``accessToken`` header, which Nacos clients use to authenticate.
         should_close: whether the client asked to close the connection after the response.
         extra_header: the value of the additional header that the parser was configured to capture.
+        handshake: all headers of a WebSocket handshake, with lowercase names.
     """
 
     content_length: int
@@ -65,6 +66,7 @@ class FastPathHead(NamedTuple):
     accept: str = ""
     should_close: bool = False
     extra_header: str = ""
+    handshake: dict[bytes, bytes] | None = None
 
     def get_credential_headers(self) -> dict[str, str]:
         return {"Authorization": self.authorization, "accessToken": self.access_token}
@@ -104,6 +106,8 @@ class FastPathParser:
         extra_header: the lowercase name of an additional header to capture. It must start with ``x-``.
         accepts_headers: a predicate that receives the headers, with lowercase names. If it returns false, the
             request goes to aiohttp, whose handler can return a proper error. The result is cached.
+        accepts_handshake: the predicate for a request with an ``Upgrade`` header, which replaces all rules
+            about the names and values of headers. Every handshake is unique, so this turns off the cache.
     """
 
     def __init__(
@@ -113,12 +117,14 @@ class FastPathParser:
         allow_close: bool = False,
         extra_header: bytes = b"",
         accepts_headers: Callable[[dict[bytes, bytes]], bool] = lambda _: True,
+        accepts_handshake: Callable[[dict[bytes, bytes]], bool] | None = None,
     ) -> None:
         self._max_body = max_body
         self._extra_header = extra_header
         self._accepts_headers = accepts_headers
+        self._accepts_handshake = accepts_handshake
         self._connection_values = {b"keep-alive", b"close"} if allow_close else {b"keep-alive"}
-        self._cached_parse_head = lru_cache(HEAD_CACHE_SIZE)(self._parse_head)
+        self._cached_parse_head = lru_cache(0 if accepts_handshake else HEAD_CACHE_SIZE)(self._parse_head)
 
     def parse_request(self, data: bytes, peer: str = "") -> FastPathRequest | None:
         """Parse ``data`` if it holds exactly one simple request, whose body may still be incomplete."""
@@ -158,13 +164,16 @@ class FastPathParser:
             if found is None:
                 return None
             name, value = found[1].lower(), found[2]
-            if name in headers or (name not in _KNOWN_HEADERS and not name.startswith(b"x-")):
+            if name in headers:
                 return None
             headers[name] = value
+        if b"upgrade" in headers and self._accepts_handshake and self._accepts_handshake(headers):
+            return FastPathHead(0, user_agent=headers.get(b"user-agent", b"").decode(), handshake=headers)
         length = headers.get(b"content-length", b"0")
         connection = headers.get(b"connection", b"keep-alive").lower()
         if (
             b"host" not in headers
+            or not all(name.startswith(b"x-") for name in headers.keys() - _KNOWN_HEADERS)
             or connection not in self._connection_values
             or not _CONTENT_LENGTH.fullmatch(length)
             or int(length) > self._max_body
@@ -382,6 +391,12 @@ class FastPathConnection(asyncio.Protocol):
         aiohttp_protocol, self.aiohttp_protocol = self.aiohttp_protocol, None
         if aiohttp_protocol is not None:
             aiohttp_protocol.connection_lost(exc)
+
+    def stop_serving(self) -> bytes:
+        """Leave the connection to another protocol, and return the data that followed the last request."""
+        self._aiohttp_bytes = math.inf
+        data, self._buffered_data = self._buffered_data, b""
+        return data
 
     # --- Shutdown ----------------------------------------------------------------------------------------
 

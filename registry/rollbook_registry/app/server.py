@@ -356,12 +356,13 @@ class RegistryServer(RegistryComponents):
             await self._relay_nacos_http(api, relays, authenticator)
         # The stack unwinds in reverse, so sessions are closed after the ports that are opened below.
         self._stack.push_async_callback(self.sessions.close)
-        self.session_port = await self._open_session_port(authenticator, relays)
+        fast_path = self._make_fast_path(routes, authenticator)
+        self.session_port = await self._open_session_port(authenticator, relays, fast_path)
         if self.replication is None:
             await serve_grpc(self._stack)
         self._start_task(turn_clients_away(self, lambda: self.nacos_grpc), "out of service")
         # Open the HTTP port last, because probes treat it as a sign that the registry is ready.
-        self.http_port = await self._open_http_port(application, routes, authenticator)
+        self.http_port = await self._open_http_port(application, fast_path)
         if self.replication is not None and self._peers is not None:
             self._start_replication(self.replication, self._peers, serve_grpc)
         self._stack.push_async_callback(self.sessions.stop_sessions, "the registry is stopping")
@@ -370,10 +371,8 @@ class RegistryServer(RegistryComponents):
         self._stack.callback(self.long_polls.end_all)
         self._stack.callback(self.availability.set_reason, OutOfService.STOPPING)
 
-    async def _open_http_port(
-        self, application: web.Application, routes: list[Route], authenticator: Authenticator | None
-    ) -> int:
-        fast_path = FastPath(
+    def _make_fast_path(self, routes: list[Route], authenticator: Authenticator | None) -> FastPath:
+        return FastPath(
             map(audit_fast_path, routes),
             authenticator,
             custom=self.nacos_http,
@@ -381,6 +380,8 @@ class RegistryServer(RegistryComponents):
             count_refusal=self.api.metrics.count_refusal,
             record_rejection=self.api.metrics.rejections.record_rejection,
         )
+
+    async def _open_http_port(self, application: web.Application, fast_path: FastPath) -> int:
         return await self._ports.open_http_port(
             application,
             HttpPortKind.HTTP,
@@ -389,13 +390,20 @@ class RegistryServer(RegistryComponents):
             self.registry.commit,
         )
 
-    async def _open_session_port(self, authenticator: Authenticator | None, relays: RelayServer) -> int:
+    async def _open_session_port(
+        self, authenticator: Authenticator | None, relays: RelayServer, fast_path: FastPath
+    ) -> int:
         application = make_application(self.api, authenticator, self.availability)
         application.add_routes(make_aiohttp_route(route) for route in collect_routes(self.sessions))
         application.add_routes(relays.routes())
         if self._peers is not None:
             application.add_routes(self._peers.routes())
-        return await self._ports.open_http_port(application, HttpPortKind.SESSION, self.settings.session_port)
+        return await self._ports.open_http_port(
+            application,
+            HttpPortKind.SESSION,
+            self.settings.session_port,
+            try_upgrade=functools.partial(relays.try_upgrade, fast_path),
+        )
 
     async def _relay_nacos_http(
         self, api: NacosHttpApi, relays: RelayServer, authenticator: Authenticator | None

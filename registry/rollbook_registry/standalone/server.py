@@ -9,7 +9,7 @@ from aiohttp import web
 
 from rollbook_common.program.shell_commands import format_command
 from rollbook_common.program.wording import format_count
-from rollbook_registry.api.declarations.route_types import Route
+from rollbook_registry.api.serving.fast_path import FastPath
 from rollbook_registry.api.serving.middleware import ERROR_ENCODERS_KEY, make_problem_response
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
@@ -79,13 +79,11 @@ class StandaloneServer(RegistryServer):
                 f"command in the container: {command}"
             )
 
-    async def _open_http_port(
-        self, application: web.Application, routes: list[Route], authenticator: Authenticator | None
-    ) -> int:
+    async def _open_http_port(self, application: web.Application, fast_path: FastPath) -> int:
         application.middlewares.append(self._respond_to_health_checks)
         # A path with its own error encoder is exempt from the login that the native API can require.
         application[ERROR_ENCODERS_KEY]["index.html"] = lambda _, problem: make_problem_response(problem)
-        port = await super()._open_http_port(application, routes, authenticator)
+        port = await super()._open_http_port(application, fast_path)
         if self._console_port == port:
             return port
         try:

@@ -33,6 +33,8 @@ log = structlog.get_logger("rollbook.connections")
 MAX_BATCHED_RESPONSE: Final = 16 * 1024
 """Responses larger than this many bytes are sent immediately, so that they don't accumulate in memory."""
 
+type UpgradeHandler = Callable[[RegistryHttpConnection, FastPathRequest], Awaitable[bytes] | None]
+
 
 class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
     """An HTTP connection from a client.
@@ -44,6 +46,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         batch: The connections that received a request in this iteration. All connections on a port share this
             list.
         commit: Journals the changes that fast-path requests have made. It runs before responses are sent.
+        try_upgrade: Handles a WebSocket handshake, or returns ``None`` to leave it to aiohttp.
 
     Attributes:
         on_lost: Called when the connection closes.
@@ -68,6 +71,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         "_paths_despite_refusal",
         "_port_kind",
         "_try_handle_request",
+        "_try_upgrade",
         "monitor",
         "on_lost",
         "refusal_error",
@@ -89,10 +93,12 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         monitor: ConnectionMonitor,
         port_kind: HttpPortKind,
         idle_timeout: float,
+        try_upgrade: UpgradeHandler | None = None,
     ) -> None:
         super().__init__(parser)
         self.monitor_connection(monitor, port_kind)
         self._try_handle_request = try_handle_request
+        self._try_upgrade = try_upgrade
         self._create_aiohttp_protocol = create_aiohttp_protocol
         self._batch = batch
         self._commit = commit
@@ -114,6 +120,8 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
     def handle_request(self, request: FastPathRequest) -> bytes | Awaitable[bytes] | None:
         if request.missing_bytes or self.refusal_error is not None:
             return None
+        if request.head.handshake is not None:
+            return self._start_upgrade(request)
         if not self._batch:
             # Schedule the responses ahead of any pushes that this request triggers, so that the publisher
             # doesn't wait for subscribers.
@@ -124,6 +132,19 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
             self._last_response_at = self._loop.time()
             if self._head_expected:
                 self._note_request(is_probe=request.request_line in self.monitor.probe_lines)
+        return response
+
+    def _start_upgrade(self, request: FastPathRequest) -> Awaitable[bytes] | None:
+        # Only `begin_request` can attribute a proxy's connection to its client.
+        if (
+            self._try_upgrade is None
+            or self.aiohttp_protocol is not None
+            or self.peer in self.monitor.proxies
+        ):
+            return None
+        response = self._try_upgrade(self, request)
+        if response is not None:
+            self._note_request(is_probe=False)
         return response
 
     def _note_request(self, *, is_probe: bool) -> None:

@@ -23,8 +23,13 @@ from rollbook_registry.transport.connection_monitor import (
 )
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR
-from rollbook_registry.transport.http_connection import RegistryAiohttpConnection, RegistryHttpConnection
+from rollbook_registry.transport.http_connection import (
+    RegistryAiohttpConnection,
+    RegistryHttpConnection,
+    UpgradeHandler,
+)
 from rollbook_registry.transport.long_urls import MAX_LINE_BYTES
+from rollbook_registry.transport.relay_handshakes import is_relay_handshake
 from rollbook_registry.transport.settings import TransportSettings
 from rollbook_registry.transport.sockets import SocketAcceptor, open_listeners
 from rollbook_registry.transport.tls import HTTP_1, HTTP_2, ServerCertificateFiles, TlsAcceptor
@@ -58,9 +63,13 @@ class HttpPorts:
         port: int,
         fast_path: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None] | None = None,
         commit: Callable[[], None] = lambda: None,
+        *,
+        try_upgrade: UpgradeHandler | None = None,
     ) -> int:
         """Open a port and return its number. If ``port`` is 0, the operating system chooses one."""
-        self.connections[port_kind] = await self.start_application(application, port_kind, fast_path, commit)
+        self.connections[port_kind] = await self.start_application(
+            application, port_kind, fast_path, commit, try_upgrade
+        )
         return await self.open_listener(port_kind, port, f"--{port_kind.value}-port")
 
     async def open_listener(self, port_kind: HttpPortKind, port: int, flag: str) -> int:
@@ -88,21 +97,14 @@ class HttpPorts:
         port_kind: HttpPortKind,
         fast_path: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None] | None = None,
         commit: Callable[[], None] = lambda: None,
+        try_upgrade: UpgradeHandler | None = None,
     ) -> Callable[[], RegistryHttpConnection]:
         """Return a factory for connections that an application serves, without opening a port."""
         runner = web.AppRunner(application, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT)
         await runner.setup()
         self._stack.push_async_callback(runner.cleanup)
         self._stack.push_async_callback(self._close_connections)
-        return self._make_connection_factory(cast("web.Server", runner.server), port_kind, fast_path, commit)
-
-    def _make_connection_factory(
-        self,
-        server: web.Server,
-        port_kind: HttpPortKind,
-        try_handle_request: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None] | None = None,
-        commit: Callable[[], None] = lambda: None,
-    ) -> Callable[[], RegistryHttpConnection]:
+        server = cast("web.Server", runner.server)
         settings, loop = self._settings, asyncio.get_running_loop()
         hosts, proxies = settings.known_host_names, self._monitor.proxies
         if proxies:
@@ -112,14 +114,12 @@ class HttpPorts:
                     request.remote or "", request.headers.getall(FORWARDED_FOR, ())
                 ),
             )
-            if try_handle_request is not None:
-                try_handle_request = functools.partial(
-                    _handle_forwarded_request, self._monitor, try_handle_request
-                )
+            if fast_path is not None:
+                fast_path = functools.partial(_handle_forwarded_request, self._monitor, fast_path)
 
         def accepts_headers(headers: dict[bytes, bytes]) -> bool:
             return (
-                try_handle_request is not None
+                fast_path is not None
                 and b"origin" not in headers
                 and (hosts is None or is_allowed_host(headers.get(b"host"), hosts))
             )
@@ -142,12 +142,16 @@ class HttpPorts:
         return functools.partial(
             RegistryHttpConnection,
             FastPathParser(
-                max_body=MAX_BODY_BYTES, extra_header=FORWARDED_FOR.encode(), accepts_headers=accepts_headers
+                max_body=MAX_BODY_BYTES,
+                extra_header=FORWARDED_FOR.encode(),
+                accepts_headers=accepts_headers,
+                accepts_handshake=is_relay_handshake if try_upgrade else None,
             ),
-            try_handle_request or (lambda _: None),
+            fast_path or (lambda _: None),
             create_aiohttp_protocol,
             batch=[],
             commit=commit,
+            try_upgrade=try_upgrade,
             monitor=self._monitor,
             port_kind=port_kind,
             # On the session port, quickly close idle connections that have not become sessions.

@@ -111,6 +111,9 @@ class ServerCertificateFiles:
         context = FingerprintedSSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION
+        # Session tickets take a fifth of a handshake's time, and are useless after a restart, when most
+        # clients connect.
+        context.num_tickets = 0
         context.set_alpn_protocols(protocols)
         try:
             # The empty password keeps OpenSSL from prompting for one on the terminal.

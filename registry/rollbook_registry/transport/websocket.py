@@ -1,10 +1,10 @@
 """A server-side WebSocket that does not need a task per connection.
 
-aiohttp performs the handshake and parses frames, but its queue and coroutines are bypassed. Incoming messages
-go directly to a listener, and outgoing frames go directly to the transport. Large inputs are parsed in slices
-so that one connection cannot monopolize the event loop.
+aiohttp parses the frames, but its queue and coroutines are bypassed. Incoming messages go directly to a
+listener, and outgoing frames go directly to the transport. Large inputs are parsed in slices so that one
+connection cannot monopolize the event loop.
 
-After the handshake, this module installs its own protocol on the transport, and the aiohttp handler returns.
+After the handshake, this module installs its own protocol on the transport, and the HTTP handler returns.
 The previous protocol is still notified of flow control and disconnection, so that connection limits and
 timeouts continue to work.
 """
@@ -74,6 +74,9 @@ class WebSocketListener(Protocol):
 class ServerWebSocket(asyncio.Protocol):
     """An open WebSocket connection.
 
+    Args:
+        connection: The aiohttp protocol that performed the handshake, if there was one.
+
     Attributes:
         client_ip: The client's IP address, or an empty string if it is unknown.
         blocked: Whether the write buffer is full because the client is not reading. Avoid sending while it is
@@ -105,10 +108,14 @@ class ServerWebSocket(asyncio.Protocol):
     )
 
     def __init__(
-        self, connection: ServerProtocol, transport: asyncio.Transport, subprotocol: str, client_ip: str = ""
+        self,
+        connection: ServerProtocol | None,
+        transport: asyncio.Transport,
+        subprotocol: str,
+        client_ip: str = "",
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._connection: ServerProtocol | None = connection
+        self._connection = connection
         self._transport = transport
         self._previous_protocol: asyncio.Protocol | None = None
         self._listener: WebSocketListener | None = None
@@ -122,7 +129,7 @@ class ServerWebSocket(asyncio.Protocol):
         self.client_ip = unmap_ipv4(client_ip)
         self.open = True
         self.discards_messages = False
-        self.blocked = is_writing_paused(connection)
+        self.blocked = connection is not None and is_writing_paused(connection)
         self.last_message_at = time.monotonic()
         self._closed_future: asyncio.Future[None] | None = None
 

@@ -19,18 +19,21 @@ from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.kubernetes.interrupted_starts import PERIODS_FIELD
 from rollbook_common.nacos.namespace_aliases import parse_aliases
 from rollbook_common.net import nacos_relay as relay
+from rollbook_common.net.http_fast_path import FastPathRequest
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod
+from rollbook_registry.api.serving.fast_path import FastPath
 from rollbook_registry.api.serving.middleware import authenticate_request
 from rollbook_registry.auth.authenticator import Authenticator
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.auth.core.identity import ClientIdentity, Role
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, ClientIdentity, Role
 from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.configs.core.gray_release_matching import read_start_time
 from rollbook_registry.naming.model.events import PodsEnded
 from rollbook_registry.transport.connection_monitor import MonitoredConnection
-from rollbook_registry.transport.http_connection import get_connection
+from rollbook_registry.transport.http_connection import RegistryHttpConnection, get_connection
 from rollbook_registry.transport.relay import RelayTransport
+from rollbook_registry.transport.relay_handshakes import CLIENT_HEADER_NAME, encode_handshake_response
 from rollbook_registry.transport.websocket import ServerWebSocket, upgrade_to_websocket
 
 log = structlog.get_logger("rollbook.nacos")
@@ -38,6 +41,8 @@ log = structlog.get_logger("rollbook.nacos")
 _API_FLAGS: Final = {relay.HTTP_SUBPROTOCOL: "--nacos-http", relay.GRPC_SUBPROTOCOL: "--nacos-grpc"}
 
 _MAX_UID_LENGTH: Final = 64
+
+_REQUEST_LINE: Final = f"GET {relay.RELAY_PATH} HTTP/1.1".encode()
 
 
 class RelayServer:
@@ -59,6 +64,7 @@ class RelayServer:
         self.revocations = revocations
         self.connections: set[_RelayedConnection] = set()
         self._registry = context.registry
+        self._availability = context.availability
         self._pods = context.relayed_pods
         self._serves_configs = context.settings.configs
         context.registry.listeners[PodsEnded] += [self._close_fenced_pods, self._pods.forget_pods]
@@ -70,13 +76,57 @@ class RelayServer:
         for connection in list(self.connections):
             connection.socket.abort()
 
+    def try_upgrade(
+        self, fast_path: FastPath, outer: RegistryHttpConnection, request: FastPathRequest
+    ) -> Awaitable[bytes] | None:
+        """Accept a connection without aiohttp, unless its middleware would reject the request."""
+        headers = request.head.handshake or {}
+        is_anonymous = self.authenticator is not None and b"authorization" not in headers
+        if request.request_line != _REQUEST_LINE or self._availability.reason or is_anonymous:
+            return None
+        return fast_path.encode_later(self._accept_directly(outer, headers), request)
+
+    async def _accept_directly(self, outer: RegistryHttpConnection, headers: dict[bytes, bytes]) -> None:
+        identity = UNRESTRICTED_CLIENT
+        if self.authenticator is not None:
+            identity = await self.authenticator.authenticate(headers[b"authorization"].decode(), outer.peer)
+        subprotocol = headers[b"sec-websocket-protocol"].decode()
+        description = headers.get(CLIENT_HEADER_NAME, b"").decode()
+        ip, start = await self._admit_pod(identity, subprotocol, description, outer.peer, outer)
+        transport = outer.transport
+        if transport is None or transport.is_closing():
+            return
+        transport.write(encode_handshake_response(headers))
+        socket = ServerWebSocket(None, transport, subprotocol, ip)
+        socket.start(start(socket), relay.MAX_MESSAGE_BYTES)
+        if early_data := outer.stop_serving():
+            transport.resume_reading()
+            socket.data_received(early_data)
+
     async def _accept_connection(self, request: web.Request) -> web.StreamResponse:
         identity = await authenticate_request(request)
-        permissions.check_can_open_session(identity)
         subprotocol = request.headers.get("Sec-WebSocket-Protocol", "")
+        description = request.headers.get(CLIENT_HEADER, "")
+        ip, start = await self._admit_pod(
+            identity, subprotocol, description, request.remote or "", get_connection(request)
+        )
+        return upgrade_to_websocket(
+            start, client_ip=ip, subprotocols=(subprotocol,), max_message=relay.MAX_MESSAGE_BYTES
+        )
+
+    async def _admit_pod(
+        self,
+        identity: ClientIdentity,
+        subprotocol: str,
+        description: str,
+        source: str,
+        outer: RegistryHttpConnection | None,
+    ) -> tuple[str, Callable[[ServerWebSocket], RelayTransport]]:
+        """Check a handshake, and return the pod's address and a function that starts the connection."""
+        permissions.check_can_open_session(identity)
         if subprotocol not in _API_FLAGS:
             raise bad_value("Sec-WebSocket-Protocol", subprotocol, " or ".join(_API_FLAGS))
-        pod = await self._describe_pod(request, identity)
+        pod = await self._describe_pod(identity, description, unmap_ipv4(source))
         self._pods.note_connection(pod.uid)
         if subprotocol not in self.apis:
             flag = _API_FLAGS[subprotocol]
@@ -86,8 +136,8 @@ class RelayServer:
         make_connection = await self.apis[subprotocol]()
         if self._registry.catalog.pods.pod_state(pod.uid) == "fenced":
             raise Problem("pod_gone", f"pod {pod.uid} no longer exists")
-        outer = get_connection(request)
-        port = (request.get_extra_info("peername") or ("", 0))[1]
+        peer = outer and outer.transport and outer.transport.get_extra_info("peername")
+        port = peer[1] if peer else 0
 
         def start(socket: ServerWebSocket) -> RelayTransport:
             if outer is not None:
@@ -97,19 +147,17 @@ class RelayServer:
                 outer.monitor.limiter.remove_connection(outer)
             return _RelayedConnection(self, socket, pod, identity).start(make_connection(), port)
 
-        return upgrade_to_websocket(
-            start, client_ip=pod.ip, subprotocols=(subprotocol,), max_message=relay.MAX_MESSAGE_BYTES
-        )
+        return pod.ip, start
 
-    async def _describe_pod(self, request: web.Request, identity: ClientIdentity) -> RelayedPod:
-        fields = dict(parse_qsl(request.headers.get(CLIENT_HEADER, "")))
+    async def _describe_pod(self, identity: ClientIdentity, description: str, source: str) -> RelayedPod:
+        fields = dict(parse_qsl(description))
         # Take the pod's UID from the token, because a client could put any UID in the header. The header is
         # trusted only if authentication is disabled.
         uid = identity.application_pod
         if identity.role is Role.UNRESTRICTED:
             uid = fields.get("pod", "")[:_MAX_UID_LENGTH]
         claimed = check_client_ip(fields["ip"], f"{CLIENT_HEADER} ip") if fields.get("ip") else ""
-        source, is_restricted = unmap_ipv4(request.remote or ""), identity.role is Role.POD
+        is_restricted = identity.role is Role.POD
         ip = self._pods.verify_address(uid, claimed=claimed, source=source, is_restricted=is_restricted)
         started_at = read_start_time(fields.get("uptime", ""), time.time())
         # If configurations are disabled, an interrupted application cannot have missed any.

@@ -120,9 +120,10 @@ class FastPath:
             if len(reply.body) <= MAX_CACHED_BODY:
                 return self._encode_cached_reply(reply, int(time.time()))
             return self._encode_reply(reply)
-        return None if reply is None else self._encode_later(reply, request)
+        return None if reply is None else self.encode_later(reply, request)
 
-    async def _encode_later(self, pending: Awaitable[HttpReply], request: FastPathRequest) -> bytes:
+    async def encode_later(self, pending: Awaitable[HttpReply | None], request: FastPathRequest) -> bytes:
+        """Encode a handler's reply or error. A handler that has sent its own response returns ``None``."""
         line = request.request_line
         try:
             reply = await pending
@@ -134,7 +135,7 @@ class FastPath:
             reply = self._refuse(
                 Problem("internal", "internal error; see the registry's log for details"), line
             )
-        return self._encode_reply(reply)
+        return b"" if reply is None else self._encode_reply(reply)
 
     def _refuse(self, problem: Problem, line: bytes) -> HttpReply:
         self._count_refusal(problem.code)

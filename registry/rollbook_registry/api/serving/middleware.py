@@ -6,7 +6,6 @@ module also provides helpers for authenticating a request and reading its body.
 """
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -32,6 +31,7 @@ from rollbook_registry.auth.core.identity import (
 )
 from rollbook_registry.runtime.availability import Availability
 from rollbook_registry.transport.http_connection import RegistryHttpConnection, get_connection
+from rollbook_registry.transport.relay_handshakes import WEBSOCKET_KEY
 
 log = structlog.get_logger("rollbook.api")
 
@@ -59,8 +59,6 @@ ERROR_ENCODERS_KEY: Final[web.AppKey[dict[str, ErrorEncoder]]] = web.AppKey("err
 # than a new request. After `not_ready`, a new connection also gives a Service the chance to pick another
 # replica.
 _ERRORS_THAT_CLOSE: Final = {"not_ready", "too_slow", "registry_full", "tls_required"}
-
-_WEBSOCKET_KEY: Final = re.compile(r"[0-9A-Za-z+/]{22}==")
 
 _MAX_EPOCH_DIGITS: Final = 18
 
@@ -195,8 +193,10 @@ def _check_request(request: web.Request, connection: RegistryHttpConnection | No
         connection.begin_request(request)
     _check_get_host(request)
     key = request.headers.get("Sec-WebSocket-Key")
-    if key is not None and not _WEBSOCKET_KEY.fullmatch(key):
+    if key is not None and not WEBSOCKET_KEY.fullmatch(key):
         raise bad_value("Sec-WebSocket-Key", key, "a base64-encoded 16-byte value")
+    if key is not None and (version := request.headers.get("Sec-WebSocket-Version", "")) != "13":
+        raise bad_value("Sec-WebSocket-Version", version, "13")
     if "Origin" in request.headers:
         headers = {name.lower(): value for name, value in request.raw_headers}
         hosts = request.app[KNOWN_HOSTS_KEY]
