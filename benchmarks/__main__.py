@@ -13,7 +13,7 @@ from benchmarks.harness import machine, process, report
 from benchmarks.harness.comparison import Options
 
 SUBJECTS: Final = {
-    "footprint": ("startup", "memory"),
+    "footprint": ("startup", "memory", "cli"),
     "registry": (
         "push_latency",
         "session_beats",

@@ -1,4 +1,4 @@
-"""The resident memory of each program, both idle and loaded with data."""
+"""The resident and private memory of each program, both idle and loaded with data."""
 
 import asyncio
 import contextlib
@@ -44,6 +44,9 @@ class _Sizes:
             limit=Spread(tuple(self.resident[limit])) if limit else None,
             more={"of it private": spread(self.private.get(name, []))},
         )
+
+    def private_row(self, name: str) -> Row:
+        return Row(name=f"{name}: private", unit="MiB", ours=Spread(tuple(self.private[name])), limit=None)
 
     def growth(self, name: str, *, of: tuple[str, str], limit: tuple[str, str] | None, count: int) -> Row:
         """Return the memory per object, which is the growth between two scenarios divided by ``count``."""
@@ -116,6 +119,8 @@ async def _bare(sizes: _Sizes) -> None:
 async def run(options: Options) -> Result:
     del options  # the number of rounds is fixed
     sizes = _Sizes()
+    # Discard the first start, because compiling the modules leaves several MiB of free memory in the heap.
+    await _sidecar(_Sizes())
     for _ in range(ROUNDS):
         await _bare(sizes)
         await _registry(sizes)
@@ -145,8 +150,10 @@ async def run(options: Options) -> Result:
             count=SESSIONS,
         ),
     ]
+    # Separate rows let `benchmarks.against` compare private memory, which only Linux reports.
+    private = [sizes.private_row(name) for name in (idle, "sidecar, idle") if name in sizes.private]
     return Result(
-        rows=[sizes.row(name, limit) for name, limit in with_limits.items()] + each,
+        rows=[sizes.row(name, limit) for name, limit in with_limits.items()] + private + each,
         limit=(
             f"a bare aiohttp server, idle or with {SESSIONS:,} WebSockets; for imports, a "
             "process that imports aiohttp or nothing"

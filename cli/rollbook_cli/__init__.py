@@ -4,6 +4,5 @@
 subcommands are async functions that call the HTTP API of a registry or sidecar. The ``api_command`` decorator
 in :mod:`rollbook_cli.subcommand_base` runs them in an event loop and passes them an API client.
 
-Every subcommand is imported on every run, including shell completion, so dependencies that are slow to load
-are imported only where they are used.
+The entry point makes imports lazy, so no module may rely on the side effects of an import.
 """

@@ -6,5 +6,7 @@ state needs no thread locks, but long-running work must be split into short step
 """
 
 from rollbook_common.program.extras import check_extra_packages
+from rollbook_common.program.lean_imports import use_lean_imports
 
 check_extra_packages("registry")
+use_lean_imports()

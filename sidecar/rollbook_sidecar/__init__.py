@@ -16,18 +16,8 @@ those below it:
 - ``transport`` is the HTTP server.
 """
 
-import importlib
-import sys
-
 from rollbook_common.program.extras import check_extra_packages
+from rollbook_common.program.lean_imports import use_lean_imports
 
 check_extra_packages("sidecar")
-
-# Two libraries import modules that the sidecar never uses: websockets needs importlib.metadata only in a
-# development build, and structlog needs pickle only to serialize a logger. Loading the files that define
-# these two names while all imports are lazy saves about 0.7 MiB.
-_import_mode = sys.get_lazy_imports()
-sys.set_lazy_imports("all")
-_ = importlib.import_module("structlog").PrintLogger
-_ = importlib.import_module("websockets").__version__
-sys.set_lazy_imports(_import_mode)
+use_lean_imports()

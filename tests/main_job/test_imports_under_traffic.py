@@ -26,6 +26,10 @@ async def send_traffic(http_port, session_port, lookup_port):
             ("PUT", f"{nacos}/ns/instance/beat?serviceName=orders&ip=127.0.0.1&port=3", None),
             ("GET", f"{nacos}/ns/instance/list?serviceName=orders", None),
             ("GET", f"{nacos}/cs/configs?dataId=app.properties&group=DEFAULT_GROUP", None),
+            ("GET", f"{native}/nacos/v2/ns/instance/list?serviceName=orders", None),
+            ("GET", f"{native}/nacos/v3/client/ns/instance/list?serviceName=orders", None),
+            ("GET", f"{native}/readyz", None),
+            ("GET", f"{native}/metrics", None),
             ("GET", f"http://127.0.0.1:{lookup_port}/services/orders", None),
             ("GET", f"http://127.0.0.1:{lookup_port}/services/orders/pick", None),
         ]:

@@ -13,7 +13,7 @@ from rollbook_cli.commands import main
 
 PROGRAMS = {
     each.name: each.load() for each in distribution("rollbook").entry_points.select(group="console_scripts")
-}
+} | {"rollbook": main}  # The entry point of the CLI is a plain function; see test_entry_point.py.
 
 
 def walk(command, *path):
