@@ -6,18 +6,13 @@ import sys
 lazy from rollbook_cli import commands
 
 # Other libraries may rely on the side effects of their imports.
-_LAZY_PACKAGES = {"rollbook", "rollbook_cli", "rollbook_common", "aiohttp", *sys.stdlib_module_names}
+_LAZY = {"rollbook", "rollbook_cli", "rollbook_common", "aiohttp", *sys.stdlib_module_names}
 # Callers detect a missing extra by the ImportError that loading one of these modules raises.
-_NEEDS_EXTRA = (
-    "rollbook_common.grpc",
-    "rollbook_common.kubernetes.kube",
-    "rollbook_common.nacos_client.grpc",
-)
+_EAGER = ("rollbook_common.grpc", "rollbook_common.kubernetes.kube", "rollbook_common.nacos_client.grpc")
 
 
 def _may_import_lazily(importer: str | None, *_: object) -> bool:
-    importer = importer or ""  # Code that `exec` runs may have no module name.
-    return importer.partition(".")[0] in _LAZY_PACKAGES and not importer.startswith(_NEEDS_EXTRA)
+    return importer is not None and importer.split(".")[0] in _LAZY and not importer.startswith(_EAGER)
 
 
 def main() -> None:

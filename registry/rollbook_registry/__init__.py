@@ -5,8 +5,8 @@ state needs no thread locks, but long-running work must be split into short step
 ``docs/development/architecture.md`` for an overview.
 """
 
-from rollbook_common.program.extras import check_extra_packages
 from rollbook_common.program.lean_imports import use_lean_imports
+lazy from rollbook_common.program.extras import check_extra_packages  # loads the SDK
 
-check_extra_packages("registry")
 use_lean_imports()
+check_extra_packages("registry")

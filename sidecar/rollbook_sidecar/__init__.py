@@ -16,8 +16,8 @@ those below it:
 - ``transport`` is the HTTP server.
 """
 
-from rollbook_common.program.extras import check_extra_packages
 from rollbook_common.program.lean_imports import use_lean_imports
+lazy from rollbook_common.program.extras import check_extra_packages  # loads the SDK
 
-check_extra_packages("sidecar")
 use_lean_imports()
+check_extra_packages("sidecar")

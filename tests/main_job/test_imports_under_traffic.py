@@ -2,6 +2,7 @@
 
 import aiohttp
 import pytest
+from tests.support.nacos.grpc_client import connected
 from tests.support.programs.inspected_process import InspectedProcess
 
 from rollbook import Client, Entry
@@ -64,3 +65,24 @@ async def test_registrations_and_lookups_load_no_modules(tmp_path):
             await sidecar.inspect()
     assert set(registry.modules) - registry_modules == set()
     assert set(sidecar.modules) - sidecar_modules == set()
+
+
+async def test_grpc_calls_load_no_modules(tmp_path):
+    flags = ("--data-dir", tmp_path, "--http-port", 0, "--session-port", 0, "--grpc-port", 0)
+    async with InspectedProcess("rollbook_registry.app.cli", "--auth", "none", *flags) as registry:
+        ports = await registry.wait_for_log_event("serving")
+        # A thread imports the protocol's libraries before the registry accepts the first connection.
+        async with connected(ports["grpc"]) as client:
+            await registry.inspect()
+            modules = set(registry.modules)
+            key = {"dataId": "app.properties", "group": "DEFAULT_GROUP"}
+            responses = [
+                await client.register(8080),
+                await client.subscribe(),
+                await client.ask("ConfigPublishRequest", content="a=1", **key),
+                await client.ask("ConfigQueryRequest", **key),
+                await client.deregister(),
+            ]
+            await registry.inspect()
+    assert [body["resultCode"] for _, body in responses] == [200] * len(responses)
+    assert set(registry.modules) - modules == set()

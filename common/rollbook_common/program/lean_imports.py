@@ -7,23 +7,25 @@ They are dropped after each import, so that the next module reuses the memory. C
 import sys
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, clear_overloads
 
-_PACKAGES: Final = ("rollbook", "aiohttp", "click", "prometheus_client", "structlog", "websockets", "yarl")
-"""The prefixes of the affected modules. No code needs the annotations of their functions at runtime."""
+_LIBRARIES: Final = ("aiohappyeyeballs", "aiohttp", "click", "msgspec", "structlog", "websockets", "yarl")
+"""No code needs the annotations of the functions in these libraries, or in Rollbook, at runtime."""
 
 _AIOHTTP_CLIENT: Final = ("client", "client_middleware_digest_auth", "connector", "cookiejar", "tracing")
 _RARELY_USED: Final = {
-    *("argparse", "idna", "importlib.metadata", "pickle", "structlog.testing", "structlog.threadlocal"),
+    *("argparse", "idna", "importlib.metadata", "msgspec._json_schema", "pickle"),
+    *("structlog.testing", "structlog.threadlocal"),
     *(f"aiohttp.{name}" for name in _AIOHTTP_CLIENT),
 }
-"""The modules that those packages import as if the statement had the ``lazy`` keyword."""
+"""The modules that they import as if the statement had the ``lazy`` keyword."""
 
 
 class _LeanImporter(SourceFileLoader):
     @classmethod
     def find_spec(cls, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path, target) if name.startswith(_PACKAGES) else None
+        is_affected = name.startswith(("rollbook", *_LIBRARIES))
+        spec = PathFinder.find_spec(name, path, target) if is_affected else None
         if spec is not None and type(spec.loader) is SourceFileLoader:
             spec.loader = cls(name, spec.loader.path)
         return spec
@@ -39,6 +41,7 @@ class _LeanImporter(SourceFileLoader):
                 if type(function) is FunctionType and function.__module__ == self.name:
                     function.__annotate__ = None
                 function = getattr(function, "__wrapped__", None)
+        clear_overloads()  # The typing module stores every `@overload` stub.
 
 
 def use_lean_imports() -> None:
