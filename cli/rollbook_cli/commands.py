@@ -42,11 +42,7 @@ from rollbook_cli.migration.command import migration_commands
 from rollbook_cli.services.describe import describe_services, dismiss_outage
 from rollbook_cli.services.explain_and_events import explain_instances, list_events
 from rollbook_cli.services.get import list_instances
-from rollbook_cli.services.overrides import (
-    disable_instance,
-    enable_instance,
-    override_commands,
-)
+from rollbook_cli.services.overrides import disable_instance, enable_instance, override_commands
 from rollbook_cli.services.register_and_deregister import deregister_instance, register_instances
 from rollbook_cli.services.settings import settings_commands
 from rollbook_cli.services.split import split_traffic

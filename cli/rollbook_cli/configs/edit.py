@@ -13,9 +13,7 @@ import click
 
 from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
-from rollbook.model.configs import (
-    guess_config_type,
-)
+from rollbook.model.configs import guess_config_type
 from rollbook_cli.configs.changed_lines import reveal_option
 from rollbook_cli.configs.content import (
     PresentText,

@@ -5,10 +5,7 @@ from typing import Any
 import click
 
 from rollbook.model.config_responses import ConfigInfo
-from rollbook.model.configs import (
-    GRAY_HEADER,
-    compute_md5,
-)
+from rollbook.model.configs import GRAY_HEADER, compute_md5
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
 from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_pattern_argument, fetch_config_pages

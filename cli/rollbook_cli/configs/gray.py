@@ -5,12 +5,7 @@ from urllib.parse import quote
 
 import click
 
-from rollbook.model.config_responses import (
-    ConfigClients,
-    ConfigInfo,
-    GrayVersion,
-    GrayVersions,
-)
+from rollbook.model.config_responses import ConfigClients, ConfigInfo, GrayVersion, GrayVersions
 from rollbook.model.configs import (
     BETA,
     IF_VERSION_HEADER,

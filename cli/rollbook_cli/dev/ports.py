@@ -7,9 +7,7 @@ import click
 
 from rollbook.model.identifiers import MAX_PORT
 from rollbook.net.registry_address import DEFAULT_HTTP_PORT
-from rollbook_cli.processes.children import (
-    is_port_free,
-)
+from rollbook_cli.processes.children import is_port_free
 
 USUAL_APPLICATION_PORT: Final = 8080
 REGISTRY_PORT_STEP: Final = 10

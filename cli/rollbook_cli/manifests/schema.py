@@ -24,12 +24,7 @@ from rollbook.model.identifiers import (
     format_instance_key,
     parse_instance_key,
 )
-from rollbook.model.records import (
-    CheckType,
-    ClusterSettings,
-    ServiceSettings,
-    check_cluster_settings,
-)
+from rollbook.model.records import CheckType, ClusterSettings, ServiceSettings, check_cluster_settings
 from rollbook_common.api.record_specs import parse_check_spec, parse_policy_spec
 from rollbook_common.settings.parsing import ACCEPTED_DURATION, parse_duration
 

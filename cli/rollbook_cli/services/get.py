@@ -25,14 +25,7 @@ from rollbook_cli.connection.namespace_titles import (
     warn_of_unknown_namespace,
 )
 from rollbook_cli.output import exit_codes
-from rollbook_cli.output.formats import (
-    JSON,
-    NAME,
-    WIDE,
-    YAML,
-    output_option,
-    print_result,
-)
+from rollbook_cli.output.formats import JSON, NAME, WIDE, YAML, output_option, print_result
 from rollbook_cli.services import resource_type_argument
 from rollbook_cli.services.fetching import (
     Outages,

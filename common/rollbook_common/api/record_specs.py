@@ -25,12 +25,7 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.limits import check_fraction
 from rollbook.model.proxy_settings import ProxySettings, check_proxy_settings
-from rollbook.model.records import (
-    Check,
-    PersistentInstance,
-    ServiceSettings,
-    validate_health_check,
-)
+from rollbook.model.records import Check, PersistentInstance, ServiceSettings, validate_health_check
 from rollbook.model.traffic_split import Subset
 from rollbook_common.settings.parsing import parse_duration
 

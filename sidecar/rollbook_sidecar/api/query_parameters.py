@@ -5,11 +5,7 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from rollbook.errors import (
-    bad_value,
-    missing_value,
-    unknown_query_parameter,
-)
+from rollbook.errors import bad_value, missing_value, unknown_query_parameter
 from rollbook.filters import InstanceFilter, parse_cluster_names
 from rollbook.model import identifiers
 from rollbook.model.balancing_settings import MAX_SLOW_START_SECONDS, Balancing, check_balancing

@@ -18,11 +18,7 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 
 from rollbook import __version__
-from rollbook.errors import (
-    Problem,
-    bad_value,
-    problem_from_validation,
-)
+from rollbook.errors import Problem, bad_value, problem_from_validation
 from rollbook.filters import NO_FILTER, estimate_filter_size
 from rollbook.model import ServicePage, identifiers
 from rollbook.model.identifiers import InstanceKey
