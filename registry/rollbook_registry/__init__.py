@@ -6,7 +6,7 @@ state needs no thread locks, but long-running work must be split into short step
 """
 
 from rollbook_common.program.lean_imports import use_lean_imports
-lazy from rollbook_common.program.extras import check_extra_packages  # loads the SDK
+lazy from rollbook_common.program.extras import check_extra_packages
 
 use_lean_imports()
-check_extra_packages("registry")
+check_extra_packages("registry")  # noqa: TID255  # the import must follow the call above

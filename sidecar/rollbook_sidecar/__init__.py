@@ -17,7 +17,7 @@ those below it:
 """
 
 from rollbook_common.program.lean_imports import use_lean_imports
-lazy from rollbook_common.program.extras import check_extra_packages  # loads the SDK
+lazy from rollbook_common.program.extras import check_extra_packages
 
 use_lean_imports()
-check_extra_packages("sidecar")
+check_extra_packages("sidecar")  # noqa: TID255  # the import must follow the call above

@@ -1,5 +1,6 @@
 """Tests the CLI through its real entry point, which makes imports lazy."""
 
+import asyncio
 import json
 import os
 import socket
@@ -7,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from tests.support.programs.inspected_process import InspectedProcess
 from tests.support.timeouts import LONG_TIMEOUT
 
 pytestmark = pytest.mark.slow
@@ -27,6 +29,7 @@ print(json.dumps({"results": results, "modules": list(sys.modules)}))
 """
 
 LIST_COMMANDS = """
+import asyncio
 import json
 from rollbook_cli.commands import main
 
@@ -78,3 +81,47 @@ def test_shell_completion_lists_subcommands():
     }
     code = "import sys; from rollbook_cli.__main__ import main; sys.argv = ['rollbook']; main()"
     assert run_python("-c", code, env=os.environ | variables) == "plain,rollback\n"
+
+
+SESSION = """
+config put app.yaml {directory}/app.yaml
+config set app.yaml a 2
+config get app.yaml
+config list -o yaml
+config describe app.yaml
+config history app.yaml
+config search a
+config clients app.yaml
+config export {directory}/configs.zip
+config import {directory}/configs.zip --yes
+get
+get orders -o json
+describe orders
+explain orders
+events
+timeline
+export
+namespaces list
+cluster
+whoami
+version
+doctor
+"""
+
+
+@pytest.mark.thorough
+async def test_commands_have_the_same_exit_status_as_with_eager_imports(tmp_path):
+    statuses = []
+    for module in ("rollbook_cli.__main__", "rollbook_cli.commands"):
+        directory = tmp_path / module
+        directory.mkdir()
+        (directory / "app.yaml").write_text("a: 1\n")
+        flags = ("--auth", "none", "--data-dir", directory / "data", "--grpc-port", 0, "--session-port", 0)
+        async with InspectedProcess("rollbook_registry.app.cli", "--http-port", 0, *flags) as registry:
+            address = f"127.0.0.1:{(await registry.wait_for_log_event('serving'))['http']}"
+            lines = SESSION.format(directory=directory).strip().splitlines()
+            commands = [["--at", address, *line.split()] for line in lines]
+            results = (await asyncio.to_thread(run_commands, module, commands))["results"]
+        assert [result for result in results if result[1] == 2] == []  # usage errors
+        statuses.append([status for _, status, _ in results])
+    assert statuses[0] == statuses[1]
