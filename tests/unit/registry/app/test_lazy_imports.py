@@ -9,7 +9,6 @@ from tests.support.programs.inspected_process import InspectedProcess
 from tests.support.timeouts import LONG_TIMEOUT
 
 LIBRARIES_LOADED_ON_DEMAND = (
-    "aiohttp.client",
     "aiohttp.connector",
     "argparse",
     "cryptography",
