@@ -118,9 +118,9 @@ async def diff_config(
 
     Compares the current content with FILE ('-' for standard input), with another version, or with the same
     configuration in another namespace. By default, shows the most recent change. A comparison of two
-    namespaces also lists the keys that differ, on standard error.
+    namespaces also reports a different type and the keys that differ, on standard error.
 
-    Exits with 0 if there are no differences, 1 if there are differences, and 2 on an error.
+    Exits with 0 if the content is identical, 1 if it differs, and 2 on an error.
 
     Secrets are masked, and `patch` rejects a diff that contains a mask. To create a patch, use --reveal.
     """
@@ -139,8 +139,13 @@ async def diff_config(
                 f"{config_url_path(data_id)}/diff", {name: value for name, value in query.items() if value}
             )
             diff = format_diff(answer.body.decode(), is_patch=not from_namespace)
-            if diff and from_namespace and not (from_ or to):
-                await _report_different_keys(api, data_id, [from_namespace, api.scope["namespace"]])
+            if from_namespace and not (from_ or to):
+                names = [from_namespace, api.scope["namespace"]]
+                old, new = [(await fetch_formal_text(api, data_id, namespace=name)).type for name in names]
+                if old != new:
+                    click.echo(f"Type differs: {old} in {names[0]} and {new} in {names[1]}", err=True)
+                if diff:
+                    await _report_different_keys(api, data_id, names)
     except click.ClickException as error:
         error.show()
         raise click.exceptions.Exit(exit_codes.COMPARISON_FAILED) from None

@@ -7,6 +7,7 @@ import click
 import msgspec
 
 from rollbook.model.config_responses import ConfigInfo, Proposal, ProposalInfo, ProposalList
+from rollbook.model.configs import CONFIG_TYPES
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.changed_lines import reveal_option, reveals_secrets
 from rollbook_cli.configs.content import (
@@ -50,10 +51,12 @@ def proposal_url_path(data_id: str) -> str:
 
 
 def _format_proposal(proposal: Proposal) -> str:
+    attributes = proposal.type, proposal.description, ",".join(proposal.tags), proposal.app
     lines = [
         f"Proposed by:  {proposal.proposed_by or '-'}",
         f"Proposed at:  {format_time(proposal.proposed_at)} UTC",
         f"Note:         {proposal.note or '-'}",
+        f"Attributes:   {'; '.join(filter(None, attributes))}",
         f"ETag:         {proposal.etag}",
         "",
         format_diff(proposal.diff).removesuffix("\n") or "The content is the same as the current version.",
@@ -99,10 +102,11 @@ async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: 
 @api_command("propose", writes=True)
 @data_id_argument
 @click.argument("file", type=click.Path(), default=STANDARD_INPUT)
+@click.option("--type", "type_", type=click.Choice(CONFIG_TYPES), help="Format of a new configuration.")
 @base_version_option
 @note_option
 async def propose_config(
-    api: ApiClient, data_id: str, file: str, base_version: int | None, note: str | None
+    api: ApiClient, data_id: str, file: str, *, type_: str | None, base_version: int | None, note: str | None
 ) -> None:
     """Propose a change for review.
 
@@ -110,6 +114,7 @@ async def propose_config(
     receives. A configuration has at most one proposal, and only its author can replace it.
     """
     text, query = read_text_argument(file), make_note_query(note) | make_base_query(base_version)
+    query |= {"type": type_} if type_ else {}
     proposal = await api.send_json("PUT", proposal_url_path(data_id), ProposalInfo, text, query=query)
     await _warn_of_problems(api, proposal, text)
     click.echo(f"Proposed a change to {data_id}")

@@ -41,13 +41,17 @@ class ProposalReader:
 
     def summarize(self, key: ConfigKey, record: ConfigRecord, viewer: ClientIdentity) -> ProposalInfo:
         formal = dict(self._catalog.list_records(key)).get(FORMAL)
+        described = record if formal is None or formal.is_deleted else formal
         return ProposalInfo(
             namespace=key.namespace,
             group=key.group,
             data_id=key.data_id,
             md5=record.md5,
             size=record.size,
-            type=(record if formal is None or formal.is_deleted else formal).type,
+            type=described.type,
+            description=described.description,
+            tags=described.tags,
+            app=described.app,
             note=record.note,
             proposed_by=self._present_record(record, viewer).changed_by,
             proposed_at=record.changed_at,

@@ -31,6 +31,7 @@ from rollbook_registry.console.configs.bulk_changes import (
     Outcome,
     PlannedChange,
     apply_selected,
+    count_changed,
     explain_refusal,
     list_excluded,
 )
@@ -57,16 +58,17 @@ class TimelineView(NamedTuple):
 
 
 class UndoView(NamedTuple):
-    """The data for the undo page. ``unlisted`` counts the configurations that do not fit in the preview."""
+    """The data for the undo page. ``unlisted`` and ``pending`` have the same meaning as in `ReplaceView`."""
 
     burst: list[TimelineEntry]
-    changes: list[PlannedChange]
-    unlisted: int
     outcomes: Sequence[Outcome]
     form_token: str
     excluded: set[str]
-    note: str
+    values: FormValues
     problem: Problem | None
+    changes: Sequence[PlannedChange] = ()
+    unlisted: int = 0
+    pending: int = 0
     max_note_length: int = MAX_NOTE_LENGTH
 
 
@@ -127,13 +129,8 @@ class TimelinePages:
         values = await read_form(request.http) if is_submitted else FormValues({})
         if is_submitted:
             self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
-        key = parse_config_name(request.get_text("config"))
-        version = parse_version(request.get_text("version"))
-        since = parse_time("since", request.get_text("since"), UTC) if request.get_text("since") else 0.0
-        until = parse_time("until", request.get_text("until"), UTC) if request.get_text("until") else math.inf
-        await self._center.authorize(request.viewer, key, READ)
         async with self._queue.take_turn():
-            burst = await self._reader.find_burst(request.viewer, key, version, since=since, until=until)
+            burst = await self._find_changes(request)
             if not burst:
                 raise Problem("not_found", Phrase("these changes are no longer in the history"))
             versions = group_versions(burst)
@@ -145,19 +142,26 @@ class TimelinePages:
                     outcomes = await apply_selected(self._center, self._api, request, values, make_call)
                 except Problem as error:
                     problem = error
-            done = {outcome.key for outcome in outcomes}
-            remaining = {config: numbers for config, numbers in versions.items() if config not in done}
-            excluded = list_excluded(values, outcomes)
-            changes = await self._preview(request, remaining)
-            token, note = self._sessions.make_form_token(request.http), values.get_raw("note")
-            view = UndoView(
-                burst, changes, len(remaining) - len(changes), outcomes, token, excluded, note, problem
-            )
-            diff = [line for change in changes for line in change.lines]
+            values = values.replace(changed=str(count_changed(values, outcomes)))
+            token = self._sessions.make_form_token(request.http)
+            view = UndoView(burst, outcomes, token, list_excluded(values, outcomes), values, problem)
+            view = await self._add_preview(request, view, versions)
+            diff = [line for change in view.changes for line in change.lines]
             status = problem.status if problem is not None else web.HTTPOk.status_code
             return await self._renderer.render_large_page(
                 "config_undo.html", view, diff=diff, viewer=request.viewer, path=TIMELINE_PATH, status=status
             )
+
+    async def _find_changes(self, request: PageRequest) -> list[TimelineEntry]:
+        """Return the changes of a replacement, which are given by ``periods``, or those of a burst."""
+        if texts := request.get_text("periods").split():
+            await self._center.confirm_current()
+            self._center.access.check_reads_any(request.viewer)
+            periods = [[parse_time("periods", time) for time in text.split("-")] for text in texts]
+            return await self._reader.find_parts(request.viewer, periods)
+        key = parse_config_name(request.get_text("config"))
+        await self._center.authorize(request.viewer, key, READ)
+        return await self._reader.find_burst(request.viewer, key, parse_version(request.get_text("version")))
 
     def _make_call(self, versions: dict[ConfigKey, list[int]], note: str, key: ConfigKey) -> ApiCall:
         if restored := find_restored_version(self._center.catalog, key, versions.get(key, [])):
@@ -165,39 +169,37 @@ class TimelinePages:
             return make_config_call("roll_back_config", key, query=query)
         return make_config_call("delete_config", key)
 
-    async def _preview(
-        self, request: PageRequest, versions: dict[ConfigKey, list[int]]
-    ) -> list[PlannedChange]:
+    async def _add_preview(
+        self, request: PageRequest, view: UndoView, versions: dict[ConfigKey, list[int]]
+    ) -> UndoView:
         changes: list[PlannedChange] = []
-        refused, size = [], 0
-        async for key, numbers in paced(versions.items()):
+        refused, size, unlisted, pending = [], 0, 0, 0
+        # Excluded configurations come last, to make room for those that did not fit in the previous preview.
+        async for key, numbers in paced(sorted(versions.items(), key=lambda v: str(v[0]) in view.excluded)):
             change = PlannedChange(key, numbers[-1], refusal=explain_refusal(self._center, request, key))
             try:
                 restored = find_restored_version(self._center.catalog, key, numbers)
             except Problem as problem:
                 change, restored = change._replace(refusal=problem.detail_phrase), 0
+            pending += not change.refusal and str(key) not in view.excluded
             if change.refusal:
-                refused.append(change)
-            elif len(changes) < MAX_CHANGES and size < MAX_PREVIEW_CHARACTERS:
-                old = (
-                    await self._history.restore_version(HistoryKey(key, FORMAL, restored))
-                    if restored
-                    else None
-                )
+                if str(key) not in view.excluded:  # Otherwise, an earlier part has dealt with it.
+                    refused.append(change)
+            elif len(changes) >= MAX_CHANGES or size >= MAX_PREVIEW_CHARACTERS:
+                unlisted += 1
+            else:
+                history_key = HistoryKey(key, FORMAL, restored)
+                old = await self._history.restore_version(history_key) if restored else None
                 current = self._center.catalog.find_version(VersionKey(key))
-                lines = await compare_versions(self._center, request, current, old)
-                size += sum(len(line.text) for line in lines)
-                effect = (
-                    Phrase("will be restored")
-                    if current is None
-                    else None
-                    if old
-                    else Phrase("will be deleted")
-                )
-                change = change._replace(lines=lines, effect=effect, deletes=current is not None and not old)
+                change = change._replace(lines=await compare_versions(self._center, request, current, old))
+                size += sum(len(line.text) for line in change.lines)
+                if current is None:
+                    change = change._replace(effect=Phrase("will be restored"))
+                elif old is None:
+                    change = change._replace(effect=Phrase("will be deleted"), deletes=True)
                 notices = describe_restored_details(current, old)
                 changes.append(change._replace(notices=notices, result_md5=old.record.md5 if old else ""))
-        return refused[:MAX_CHANGES] + changes
+        return view._replace(changes=refused + changes, unlisted=unlisted, pending=pending)
 
 
 def _find_time_zone(name: str, offset_minutes: str) -> tzinfo:

@@ -257,23 +257,29 @@ class TimelineReader:
                     if newest.covers(version.changed_at) and first <= version.changed_at <= last:
                         newest.add(describe_change(self._configs, VersionKey(key, gray), version, viewer))
 
-    async def find_burst(
-        self, viewer: ClientIdentity, key: ConfigKey, version: int, *, since: float, until: float
-    ) -> list[TimelineEntry]:
-        """Return the changes in the burst that includes one version, in all namespaces.
-
-        The result is limited to the period from ``since`` to ``until``, but not to what one page shows.
-        """
+    async def find_burst(self, viewer: ClientIdentity, key: ConfigKey, version: int) -> list[TimelineEntry]:
+        """Return the whole burst that includes one version, across all namespaces and pages."""
         record = find_numbered_record(self._configs.catalog, key, version)
         if record is None:
             return []
         member = describe_change(self._configs, VersionKey(key), record, viewer)
-        wanted = TimelineFilter(
-            author=member.author, since=since, until=min(until, member.at + SUSPECT_SECONDS)
-        )
+        wanted = TimelineFilter(author=member.author, until=member.at + SUSPECT_SECONDS)
         await self._add_versions(newest := _Newest(wanted, MAX_BURST_ENTRIES), viewer, wanted, None)
         rows, _ = group_bursts(newest.list_entries()[0], MAX_BURST_ENTRIES)
         return next((row.entries for row in rows if member in row.entries), [])
+
+    async def find_parts(self, viewer: ClientIdentity, periods: list[list[float]]) -> list[TimelineEntry]:
+        """Return the changes of a bulk operation, given the times of each part's first and last change."""
+        wanted = TimelineFilter(since=min(map(min, periods)), until=max(map(max, periods)) + 1)
+        await self._add_versions(newest := _Newest(wanted, MAX_BURST_ENTRIES), viewer, wanted, None)
+        entries = [entry for entry in newest.list_entries()[0] if entry.gray == FORMAL]
+        found: dict[tuple[ConfigKey, int], TimelineEntry] = {}
+        async for period in paced(periods):
+            # Others can publish during a part, but their changes have a different author or note.
+            part = [entry for entry in entries if period[0] <= entry.at <= period[-1]]
+            own = {(entry.author, entry.note) for entry in part if entry.at in period}
+            found |= {(e.config, e.version): e for e in part if (e.author, e.note) in own}
+        return sorted(found.values(), key=lambda entry: -entry.at)
 
 
 def group_bursts(entries: Sequence[TimelineEntry], limit: int) -> tuple[list[TimelineRow], int]:

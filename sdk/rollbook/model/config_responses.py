@@ -121,7 +121,8 @@ class ProposalInfo(msgspec.Struct, kw_only=True):
 
     `base_version` is the number of the regular version that the proposal is based on, and `current_version`
     is its number now. Both are 0 if there is no regular version. If they differ, publishing the proposal
-    would undo the changes in between. `proposed_at` is in Unix seconds.
+    would undo the changes in between. `proposed_at` is in Unix seconds. The attributes, such as `type`, are
+    those that the configuration will have once the proposal is published.
     """
 
     namespace: str
@@ -135,6 +136,9 @@ class ProposalInfo(msgspec.Struct, kw_only=True):
     proposed_at: float
     base_version: int
     current_version: int
+    description: str = ""
+    tags: tuple[str, ...] = ()
+    app: str = ""
 
 
 class Proposal(ProposalInfo, kw_only=True):

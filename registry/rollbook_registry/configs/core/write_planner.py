@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from rollbook.errors import Problem, over_limit
+from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.config_responses import ROLLOUT_RUNNING
 from rollbook.model.configs import BETA, DEFAULT_CONFIG_TYPE, ConfigKey, guess_config_type
 from rollbook.phrases import Phrase
@@ -20,6 +20,7 @@ from rollbook_registry.configs.core.draft_bases import (
     check_base_is_current,
     check_rollout_is_current,
     choose_base_version,
+    find_base_version,
 )
 from rollbook_registry.configs.core.gray_release_matching import MAX_GRAY_VERSIONS
 from rollbook_registry.configs.core.managed_configs import check_managing_source, check_rollout_update
@@ -43,7 +44,13 @@ from rollbook_registry.configs.core.records import (
     pack_content,
 )
 from rollbook_registry.configs.core.write_preconditions import Condition
-from rollbook_registry.configs.core.write_request import NO_DETAILS, Author, ConfigDetails, ConfigWrite
+from rollbook_registry.configs.core.write_request import (
+    NO_DETAILS,
+    Author,
+    ConfigDetails,
+    ConfigWrite,
+    get_details,
+)
 from rollbook_registry.storage.core.interface import MAX_CHANGES
 from rollbook_registry.storage.core.record_kind import RecordChange
 
@@ -86,7 +93,19 @@ class ConfigPlanner:
         condition: Condition | None,
     ) -> WritePlan[StoredConfig]:
         """Plan a new version, and prune the history entries that have expired."""
+        ending = []
+        if author.replaces is not None:
+            replaced = self._find_unchanged_release(key.config, *author.replaces, field="replaces")
+            if replaced.key == key:
+                raise bad_value("replaces", key.gray, "a gray release other than the one to publish")
+            check_managing_source(replaced, author)
+            if author.base_version is None and key.gray != FORMAL:
+                base = find_base_version(self._catalog, key.config, replaced.record)
+                author = author._replace(base_version=base)
+            ending = self._plan_deletion(replaced, author)
         changes, config = self._plan_version(key, text, details, rule, author, condition)
+        # A new regular version may already end the same release, if it belongs to a rollout.
+        changes += [end for end in ending if all(end.key != change.key for change in changes)]
         # The rollout of a ConfigMap is exempt, because nobody else can publish its configurations.
         if rule is not None and rule.is_staged and not author.source and self._find_current(key) is None:
             check_rollout_is_current(self._catalog, key, text.md5, author.base_version)
@@ -176,6 +195,9 @@ class ConfigPlanner:
         """Plan a new proposal, or the replacement of the author's own proposal."""
         key, formal = VersionKey(config, PROPOSAL), self._find_current(VersionKey(config))
         check_managing_source(formal, author)
+        if formal is not None and msgspec.structs.replace(details, encrypted_data_key=None) != NO_DETAILS:
+            detail = Phrase("%(config)s exists, so a proposal can change only its content", config=config)
+            raise Problem("conflict", detail, field="dataId")
         before = self._catalog.find_record(key)
         if before is not None and not author.is_author_of(before):
             raise Problem(
@@ -207,13 +229,7 @@ class ConfigPlanner:
         author = author._replace(proposed_by=proposal.record.changed_by)
         changes, published = self._plan_regular_copy(proposal, author, None)
         if beta_version:
-            beta = self._catalog.find_version(VersionKey(config, BETA))
-            if beta is None or beta.record.version != beta_version:
-                raise Problem(
-                    "precondition_failed",
-                    f"the gray release {BETA} has changed or ended",
-                    field="beta_version",
-                )
+            beta = self._find_unchanged_release(config, BETA, beta_version, field="beta_version")
             changes += self._plan_deletion(beta, author)
         else:
             changes += self._plan_rollout_end(config, author)
@@ -249,6 +265,8 @@ class ConfigPlanner:
             check_base_is_current(self._catalog, version, author.base_version)
         before = self._catalog.find_record(formal_key)
         details = ConfigDetails(encrypted_data_key=version.record.encrypted_data_key)
+        if formal is None:
+            details = get_details(version.record)
         text = pack_content(version.content)
         author = author._replace(note=author.note or version.record.note)
         record = self._make_record(formal_key, before, text, details, None, author)
@@ -286,7 +304,8 @@ class ConfigPlanner:
             is_rebased = author.base_version not in {None, current.record.base_version}
             if not is_rebased:
                 return [], current
-        self._check_limits(key, current)
+        if author.replaces is None:  # Replacing a release adds neither a release nor a configuration.
+            self._check_limits(key, current)
         changes = self._plan_replacement(key, current, record, text)
         is_replaced = key.gray == FORMAL and before is not None and (before.rollout or before.md5 != text.md5)
         if is_replaced and self._catalog.may_have_releases(key.config):
@@ -307,11 +326,14 @@ class ConfigPlanner:
             raise Problem("not_found", f"{key.config} has no gray release named {key.gray}", field="gray")
         return version
 
+    def _find_unchanged_release(self, key: ConfigKey, gray: str, version: int, *, field: str) -> StoredConfig:
+        release = self._catalog.find_version(VersionKey(key, gray))
+        if release is None or release.record.version != version:
+            raise Problem("precondition_failed", f"the gray release {gray} has changed or ended", field=field)
+        return release
+
     def _check_may_replace(
-        self,
-        current: StoredConfig | None,
-        author: Author,
-        condition: Condition | None,
+        self, current: StoredConfig | None, author: Author, condition: Condition | None
     ) -> None:
         check_managing_source(current, author)
         if condition is not None:

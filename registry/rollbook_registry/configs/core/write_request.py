@@ -26,6 +26,7 @@ class Author(NamedTuple):
         is_fix: See `Annotation`.
         is_import: Whether the write copies existing content from an archive or another registry.
         base_version: The regular version that the author states a gray release or proposal is based on.
+        replaces: The name and the expected version of a gray release that ends in the same commit.
     """
 
     name: str = ""
@@ -40,6 +41,7 @@ class Author(NamedTuple):
     is_fix: bool = False
     is_import: bool = False
     base_version: int | None = None
+    replaces: tuple[str, int] | None = None
 
     @property
     def copies_content(self) -> bool:

@@ -12,7 +12,6 @@ from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.draft_bases import find_base_version, get_current_version
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
-from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 from rollbook_registry.console.configs.pages import (
@@ -22,16 +21,14 @@ from rollbook_registry.console.configs.pages import (
     get_config_key,
     parse_version,
 )
+from rollbook_registry.console.configs.variants_and_authors import describe_changed_details
 from rollbook_registry.console.framework.action_form import Action, ActionPages, compute_version
 from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.framework.forms import FormField, FormValues
 from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import format_config_key, make_config_url
-from rollbook_registry.console.text.api_codes import translate_code
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.config_text import DiffLine
-
-_MAX_SHOWN_CHARACTERS = 200
 
 
 def _make_note_field() -> FormField:
@@ -122,13 +119,12 @@ class ConfigActions:
     async def open_promotion(self, request: PageRequest) -> Action:
         key = await self._open_config(request)
         gray = self._find_version(key, check_gray_name(request.path["gray"]))
-        name = gray.key.gray
-        formal = self._center.catalog.find_version(VersionKey(key))
+        name, catalog = gray.key.gray, self._center.catalog
+        formal = catalog.find_version(VersionKey(key))
         replaced = formal.record.md5 if formal is not None else ""
         call = make_config_call("promote_gray_config", key, path={"gray": name})
         fields = [dataclasses.replace(_make_note_field(), value=gray.record.note)]
-        current = get_current_version(self._center.catalog, key)
-        is_outdated = find_base_version(self._center.catalog, key, gray.record) != current
+        is_outdated = find_base_version(catalog, key, gray.record) != get_current_version(catalog, key)
         if is_outdated:
             fields.insert(0, _make_overwrite_field())
 
@@ -139,6 +135,10 @@ class ConfigActions:
                 call._replace(query={**call.query, **query}, if_match=f'"{gray.record.md5}"'), values
             )
 
+        result, notices = gettext("Promoted gray release %(name)s.", name=name), []
+        if names := ", ".join(r.key.gray for r in catalog.gray_versions(key) if r.key != gray.key):
+            notices = [Phrase("other releases will override the regular version: %(names)s", names=names)]
+            result += gettext(" Other releases still override the regular version: %(names)s.", names=names)
         return Action(
             title=gettext("Promote gray release %(name)s of %(data_id)s", name=name, data_id=key.data_id),
             effect=gettext(
@@ -150,7 +150,8 @@ class ConfigActions:
             fields=tuple(fields),
             make_call=make_call,
             check_permission=self._make_check(key),
-            result=gettext("Promoted gray release %(name)s.", name=name),
+            result=result,
+            notices=notices,
             back=make_config_url(key),
             version=f"{gray.record.md5} {replaced}".strip(),
             difference=await self._compare(request, formal, gray),
@@ -213,17 +214,5 @@ def _add_note(call: ApiCall, values: FormValues) -> ApiCall:
 
 def describe_restored_details(current: StoredConfig | None, old: StoredConfig | None) -> list[Phrase]:
     """List the attributes that a rollback or an undo changes, because a diff shows only the content."""
-    if current is None or old is None:
-        return []
-
-    def show(config: StoredConfig, name: str) -> str:
-        value = getattr(config.record, name)
-        text = value if isinstance(value, str) else ", ".join(value)
-        return f'"{text[:_MAX_SHOWN_CHARACTERS]}{"…" if text[_MAX_SHOWN_CHARACTERS:] else ""}"'
-
-    changes = "; ".join(
-        f"{translate_code(name)}: {show(current, name)} → {show(old, name)}"
-        for name in ConfigDetails.__struct_fields__
-        if name != "encrypted_data_key" and getattr(current.record, name) != getattr(old.record, name)
-    )
+    changes = describe_changed_details(current, old) if current is not None and old is not None else ""
     return [Phrase("these attributes will also be restored: %(changes)s", changes=changes)] if changes else []

@@ -96,12 +96,7 @@ class ConfigSelection:
         configs = await find_selected(self._center, request)
         await reject_unintended_title(request, request.get_text("to"), "to")
         namespace = check_namespace(request.get_text("to"))
-        if len({(key.group, key.data_id) for key in (config.key.config for config in configs)}) < len(
-            configs
-        ):
-            raise bad_value(
-                "config",
-                "duplicate names",
-                (Phrase("a selection in which no two configurations have the same group and data ID")),
-            )
+        if len({config.key.config._replace(namespace=namespace) for config in configs}) < len(configs):
+            accepted = Phrase("a selection in which no two configurations have the same group and data ID")
+            raise bad_value("config", "duplicate names", accepted)
         return await self._import.show_copy(request, namespace, configs)

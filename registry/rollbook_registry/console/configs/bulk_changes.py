@@ -62,6 +62,11 @@ class Outcome(NamedTuple):
     written: ConfigRecord | None = None
 
 
+def count_changed(values: FormValues, outcomes: Sequence[Outcome]) -> int:
+    """Count the successful changes, including those in the earlier parts of the same operation."""
+    return parse_version(values.get_text("changed")) + sum(not outcome.failure for outcome in outcomes)
+
+
 def list_excluded(values: FormValues, outcomes: Sequence[Outcome]) -> set[str]:
     """Return the names that the next preview must not select, because they were cleared or submitted."""
     cleared = set(values.get_text(OFFERED_FIELD).split()).difference(values.get_flags(TAKE_PREFIX))

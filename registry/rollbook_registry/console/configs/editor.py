@@ -62,6 +62,7 @@ from rollbook_registry.console.configs.pages import (
     find_write_refusal,
     get_config_key,
     get_source_key,
+    make_unreviewed_error,
     parse_version,
 )
 from rollbook_registry.console.configs.variants_and_authors import make_variant_url, name_author
@@ -99,6 +100,8 @@ class Draft(NamedTuple):
         formal: The regular version.
         details: The changed values among `DETAILS`.
         copied_details: Fields that the form does not expose, carried over when copying a configuration.
+        replaced: The gray release that the editor was opened with, if the draft has other recipients.
+        ignores_details: Whether the form contains changes to `DETAILS` that the draft cannot include.
     """
 
     target: VersionKey
@@ -109,6 +112,8 @@ class Draft(NamedTuple):
     formal: StoredConfig | None
     copied_details: Mapping[str, str] = {}
     note: str = ""
+    replaced: StoredConfig | None = None
+    ignores_details: bool = False
 
     def __repr__(self) -> str:
         return f"Draft({self.target})"  # the content may contain secrets
@@ -134,7 +139,7 @@ class Draft(NamedTuple):
     @property
     def changes_something(self) -> bool:
         current = self.current
-        if current is None or current.content != self.content or self.details:
+        if current is None or current.content != self.content or self.details or self.replaced:
             return True
         rule = current.record.rule
         return rule is not None and sorted(rule.targets) != sorted(split_names(self.ips))
@@ -154,12 +159,23 @@ class Draft(NamedTuple):
 
     @property
     def can_be_proposed(self) -> bool:
-        return self.target.gray == FORMAL and not self.details and not self.copied_details
+        changes_attributes = bool(self.details) and self.formal is not None
+        return self.target.gray == FORMAL and not (changes_attributes or self.copied_details or self.replaced)
+
+    @property
+    def replaces(self) -> str:
+        return f"{self.replaced.key.gray}@{self.replaced.record.version}" if self.replaced else ""
 
     def compute_digest(self) -> str:
         """Return a digest that changes whenever the draft or the version it replaces changes."""
-        replaced = _name_stored_version(self.target.gray, self.current)
-        seen = (replaced, self.ips, self.details, hashlib.sha256(self.content).hexdigest())
+        versions = _name_stored_version(self.target.gray, self.current), self.replaces
+        seen = (
+            versions,
+            self.ips,
+            self.details,
+            self.ignores_details,
+            hashlib.sha256(self.content).hexdigest(),
+        )
         return hashlib.sha256(msgspec.json.encode(seen)).hexdigest()
 
     def make_call(self, *, proposes: bool) -> ApiCall:
@@ -167,7 +183,9 @@ class Draft(NamedTuple):
         note = {"note": self.note} if self.note else {}
         base = {"base_version": str(self.formal.record.version if self.formal is not None else 0)}
         if proposes:
-            return make_config_call("propose_config", key, query=base | note)._replace(text=self.content)
+            # Send all attributes, because an omitted one would keep its value from an earlier proposal.
+            query = base | note | (_get_details(None, key) | self.details if self.formal is None else {})
+            return make_config_call("propose_config", key, query=query)._replace(text=self.content)
         if self.copied_details:
             # Use the batch endpoint, because some copied fields are too long for query parameters.
             namespace, group, data_id = key
@@ -178,12 +196,13 @@ class Draft(NamedTuple):
                 **self.copied_details,
             }
             return ApiCall("write_configs", {}, note, body={"configs": [{**item, "md5": "", **details}]})
+        query = note | ({"replaces": self.replaces} if self.replaced else {})
         if gray == FORMAL:
-            call = make_config_call("publish_config", key, query=self.details | note)
+            call = make_config_call("publish_config", key, query=self.details | query)
         else:
-            query = make_gray_query(split_names(self.ips)) if gray == BETA else {}
+            rule = make_gray_query(split_names(self.ips)) if gray == BETA else {}
             call = make_config_call(
-                "publish_gray_config", key, path={"gray": gray}, query=query | base | note
+                "publish_gray_config", key, path={"gray": gray}, query=rule | base | query
             )
         return call._replace(text=self.content).if_config_unchanged(self.current)
 
@@ -191,23 +210,16 @@ class Draft(NamedTuple):
 class Review(NamedTuple):
     """The preview shown before a draft is published."""
 
+    draft: Draft
     lines: list[DiffLine]
-    compared: str
-    details: dict[str, str]
     replaced_details: dict[str, str]
-    ignores_details: bool
-    removed_targets: list[str]
-    digest: str
     findings: list[Finding]
     has_byte_order_mark: bool
     command: str
-    changes_something: bool
-    can_be_proposed: bool
-    has_conflicts: bool
     overrides: list[Phrase]
 
     def __repr__(self) -> str:
-        return f"Review({self.digest})"  # the content may contain secrets
+        return f"Review({self.draft})"  # the content may contain secrets
 
 
 class ClientChoice(NamedTuple):
@@ -299,22 +311,18 @@ class ConfigEditor:
                 raise make_no_proposal_error(key)
         content = shown.content if shown is not None else b""
         if not can_be_typed(content):
-            raise Problem(
-                "not_supported",
-                (
-                    Phrase(
-                        "this configuration contains a NUL character and cannot be edited in a browser. Use "
-                        "the rollbook config command instead"
-                    )
-                ),
+            detail = Phrase(
+                "this configuration contains a NUL character and cannot be edited in a browser. Use the "
+                "rollbook config command instead"
             )
+            raise Problem("not_supported", detail)
         base = get_current_version(catalog, key)
         if shown is not None and shown.key.gray != FORMAL:
             base = find_base_version(catalog, key, shown.record)
         # The attributes belong to the regular version, even if the content comes from a draft.
         described = shown if source != key else formal or shown
         record = described.record if described is not None else None
-        is_tag = target.gray.startswith(TAG_PREFIX)
+        is_tag, is_release = target.gray.startswith(TAG_PREFIX), target.gray != FORMAL and current is not None
         values = FormValues(
             {
                 "text": make_form_text(content),
@@ -326,7 +334,7 @@ class ConfigEditor:
                 if is_tag
                 else ", ".join(_get_targets(current)),
                 "base": f"{FORMAL} {base}",
-                "release": _name_stored_version(target.gray, current) if target.gray != FORMAL else "",
+                "release": _name_stored_version(target.gray, current) if is_release else "",
                 "original": _name_original(shown),
             }
         )
@@ -426,6 +434,8 @@ class ConfigEditor:
                     return self._context.sessions.redirect_with_notice(request.http, back, notice)
         except Problem as problem:
             return await self._render(request, key, values, problem)
+        if refusal is None and values.get_text("step") in {PUBLISH_STEP, PROPOSE_STEP}:
+            refusal = make_unreviewed_error()
         review = await self._review(request, draft, values)
         return await self._render(request, key, values, refusal, review, share=share)
 
@@ -436,6 +446,8 @@ class ConfigEditor:
             back, notice = f"{back}/proposal", gettext("Your proposal is waiting for review.")
         elif gray != FORMAL:
             notice = gettext("Published gray release %(gray)s.", gray=gray)
+        if draft.replaced is not None:
+            notice += " " + gettext("Stopped gray release %(name)s.", name=draft.replaced.key.gray)
         return self._context.sessions.redirect_with_notice(request.http, back, notice)
 
     async def _catch_up(
@@ -443,7 +455,7 @@ class ConfigEditor:
     ) -> tuple[Problem, FormValues]:
         """Add what others have published in a variant since the form was opened, and explain the conflict."""
         key, gray = changed
-        current = draft.formal if gray == FORMAL else draft.current
+        current = self._context.center.catalog.find_version(changed)
         base = await self._restore_seen(values, changed)
         if current is None:
             what = Phrase("was deleted") if gray == FORMAL else Phrase("was promoted or stopped")
@@ -462,14 +474,12 @@ class ConfigEditor:
                 "would replace that release, as shown below",
                 gray=gray,
             )
-            return Problem("conflict", detail, field="to"), values.replace(
-                release=_name_stored_version(gray, current)
-            )
+            return Problem("conflict", detail, field="to"), _mark_as_seen(values, gray, current)
         values = await self._merge_content(values, changed, draft.content, current)
         if current is not None and gray == FORMAL:
             before = _get_details(base.record if base is not None else None, key)
             values = _merge_details(values, before, _get_details(current.record, key))
-        elif current is not None and gray == BETA:
+        elif current is not None and gray == draft.target.gray == BETA:
             targets = _merge_names(_get_targets(base), _get_addresses(values), _get_targets(current))
             values = _replace_addresses(values, targets)
         detail = Phrase(
@@ -482,7 +492,7 @@ class ConfigEditor:
 
     async def _restore_seen(self, values: FormValues, variant: VersionKey) -> StoredConfig | None:
         """Return the version of a variant that the form is based on, if there is one."""
-        gray, _, number = values.get_text(_name_seen_field(variant.gray)).partition(" ")
+        gray, _, number = values.get_text(_name_seen_field(values, variant.gray)).partition(" ")
         if gray != variant.gray:
             return None
         return await self._history.restore_version(HistoryKey(*variant, parse_version(number)))
@@ -491,15 +501,15 @@ class ConfigEditor:
         self, values: FormValues, variant: VersionKey, content: bytes, current: StoredConfig | None
     ) -> FormValues:
         """Return a form that is based on the current version of a variant."""
-        seen = {_name_seen_field(variant.gray): _name_stored_version(variant.gray, current)}
+        seen = _mark_as_seen(values, variant.gray, current)
         if current is None:
-            return values.replace(**seen)
+            return seen
         base = await self._restore_seen(values, variant)
         # Without a common version, the whole content is a conflict.
         contents = base.content if base is not None else b"", content, current.content
         texts = [make_form_text(each).encode() for each in contents]
         merged = await run_by_size(sum(map(len, texts)), merge_texts, *texts)
-        return values.replace(text=merged.decode(), original=_name_original(current), **seen)
+        return seen.replace(text=merged.decode(), original=_name_original(current))
 
     async def _select_share(self, request: PageRequest, key: ConfigKey, values: FormValues) -> ClientShare:
         listing = await fetch_clients(self._context.api, request, key, size=MAX_GRAY_IPS)
@@ -544,20 +554,23 @@ class ConfigEditor:
         check_config_content(content, "text")
         catalog = self._context.center.catalog
         current, formal = catalog.find_version(target), catalog.find_version(VersionKey(key))
-        details = {}
-        if gray == FORMAL and not self._only_proposes(request, key):
-            present = _get_details(current.record if current is not None else None, key)
-            details = {name: text for name, text in _read_details(values).items() if text != present[name]}
+        present = _get_details(formal.record if formal is not None else None, key)
+        details = {name: text for name, text in _read_details(values).items() if text != present[name]}
+        sets_details = gray == FORMAL and (formal is None or not self._only_proposes(request, key))
+        opened = _get_opened_release(values)
+        replaced = next((r for r in catalog.gray_versions(key) if r.key.gray == opened != gray), None)
         draft = Draft(
             target=target,
             ips=clients if gray == BETA else "",
             content=content,
-            details=details,
+            details=details if sets_details else {},
+            ignores_details=bool(details) and not sets_details,
+            replaced=replaced,
             current=current,
             formal=formal,
             note=check_note(values.get_text("note")),
             copied_details=_get_hidden_details(original, content)
-            if original is not None and current is None and gray == FORMAL
+            if original is not None and current is None and gray == FORMAL and replaced is None
             else {},
         )
         _check_keeps_data_key(draft, original)
@@ -578,19 +591,16 @@ class ConfigEditor:
 
     async def _review(self, request: PageRequest, draft: Draft, values: FormValues) -> Review:
         before = draft.compared.content if draft.compared is not None else b""
-        formal = draft.formal
-        type_ = draft.details.get("type") or (
-            formal.record.type if formal is not None else guess_config_type(draft.target.config.data_id)
-        )
-        key = draft.target.config
-        old_type = select_format(key.data_id, formal.record.type if formal is not None else type_)
+        key, formal = draft.target.config, draft.formal
         present = _get_details(formal.record if formal is not None else None, key)
+        type_ = draft.details.get("type") or present["type"]
+        old_type = select_format(key.data_id, formal.record.type if formal is not None else type_)
         size = len(before) + len(draft.content)
-        overrides = await run_by_size(size, list_override_warnings, before, draft.content, old_type)
         return Review(
-            overrides=overrides,
+            draft=draft,
+            overrides=await run_by_size(size, list_override_warnings, before, draft.content, old_type),
             lines=await run_by_size(
-                len(before) + len(draft.content),
+                size,
                 compare_texts,
                 before,
                 draft.content,
@@ -598,21 +608,13 @@ class ConfigEditor:
                 old_type=old_type,
                 reveal=values.has_flag("reveal"),
             ),
-            compared=draft.compared.key.gray if draft.compared is not None else "",
-            details=draft.details if draft.target.gray == FORMAL else {"recipients": draft.audience},
             replaced_details=present if formal is not None else {},
-            ignores_details=draft.target.gray != FORMAL and _read_details(values) != present,
-            removed_targets=draft.removed_targets,
-            digest=draft.compute_digest(),
             findings=draft.conflicts
             or await run_by_size(
                 len(draft.content), find_publish_warnings, key.data_id, draft.content.decode(), type_
             ),
-            has_conflicts=bool(draft.conflicts),
             has_byte_order_mark=draft.content.startswith(codecs.BOM_UTF8),
             command=self._format_command(request, draft),
-            changes_something=draft.changes_something,
-            can_be_proposed=draft.can_be_proposed,
         )
 
     def _format_command(self, request: PageRequest, draft: Draft) -> str:
@@ -751,21 +753,35 @@ def _name_original(config: StoredConfig | None) -> str:
     return f"{config.key.config.namespace} {_name_stored_version(config.key.gray, config)}" if config else ""
 
 
-def _name_seen_field(gray: str) -> str:
+def _get_opened_release(values: FormValues) -> str:
+    """Return the name of the gray release that is being edited, or an empty string if there is none."""
+    return values.get_text("release").partition(" ")[0]
+
+
+def _name_seen_field(values: FormValues, gray: str) -> str:
     """Return the hidden field that names the version of a variant that the form is based on."""
-    return "base" if gray == FORMAL else "release"
+    if gray == FORMAL:
+        return "base"
+    return "release" if gray == _get_opened_release(values) else "overwritten"
+
+
+def _mark_as_seen(values: FormValues, gray: str, current: StoredConfig | None) -> FormValues:
+    # Forget a release that has ended, so that the draft cannot stop a later release with the same name.
+    name = _name_stored_version(gray, current) if current is not None or gray == FORMAL else ""
+    return values.replace(**{_name_seen_field(values, gray): name})
 
 
 def _find_changed_variant(values: FormValues, draft: Draft) -> VersionKey | None:
-    """Return the draft's gray release or the regular version, if it has a change that the form lacks."""
-    key, gray = draft.target
-    if gray != FORMAL:
-        seen = values.get_text("release")
+    """Return the first variant that the draft depends on and that has a change that the form lacks."""
+    key, target = draft.target
+    variants = {_get_opened_release(values): draft.replaced, target: draft.current, FORMAL: draft.formal}
+    for gray, config in variants.items():
+        seen = values.get_text(_name_seen_field(values, gray))
         if seen.partition(" ")[0] != gray:  # The user has switched to this release since opening the form.
             seen = _name_stored_version(gray, None)
-        if seen != _name_stored_version(gray, draft.current):
-            return draft.target
-    return VersionKey(key) if values.get_text("base") != _name_stored_version(FORMAL, draft.formal) else None
+        if gray and seen != _name_stored_version(gray, config):
+            return VersionKey(key, gray)
+    return None
 
 
 def _merge_names(base: Sequence[str], draft: Sequence[str], published: Sequence[str]) -> list[str]:

@@ -34,7 +34,7 @@ from rollbook_registry.configs.core.search import ConfigFilter, make_name_patter
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.key_comparison import MAX_DIFFERENCES, KeyComparison, compare_keys
-from rollbook_registry.console.configs.variants_and_authors import name_author
+from rollbook_registry.console.configs.variants_and_authors import describe_changed_details, name_author
 from rollbook_registry.console.framework.api_calls import ApiCaller, make_config_call
 from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.framework.page_types import Page, PageRequest
@@ -162,6 +162,7 @@ class DiffView(NamedTuple):
     keys: KeyComparison | None
     can_promote: bool
     is_promotion: bool
+    details: str = ""
     problem: Problem | None = None
 
 
@@ -179,6 +180,7 @@ class NamespaceComparison(NamedTuple):
     pages: PageNumbers
     can_write: Callable[[ConfigKey], bool]
     keys: dict[ConfigKey, KeyComparison | None]
+    details: dict[ConfigKey, str]
 
     def needs_attention(self, key: ConfigKey) -> bool:
         comparison = self.keys.get(key)
@@ -408,7 +410,8 @@ class ConfigPages:
                 keys = await compare_keys(self._center, old, new, limit=MAX_DIFFERENCES, reveal=reveal)
             sides = _name_side(old, other != key), _name_side(new, other != key)
             can_promote = are_current and _can_change(self._center, request, key, PROPOSE)
-            view = DiffView(other, key, *sides, lines, query, keys, can_promote, is_promotion)
+            details = describe_changed_details(before, after) if before.key.gray == after.key.gray else ""
+            view = DiffView(other, key, *sides, lines, query, keys, can_promote, is_promotion, details)
             if request.get_text("selected") == "none":  # The editor has returned an empty selection.
                 view = view._replace(problem=Problem("bad_value", Phrase("select at least one difference")))
             return await self._renderer.render_large_page(
@@ -451,7 +454,7 @@ class ConfigPages:
             counterpart = old_configs.get(config.key.config[1:])
             if counterpart is None:
                 add_unmatched(config.key.config, old, only_new)
-            elif counterpart.record.md5 != config.record.md5:
+            elif counterpart.record.md5 != config.record.md5 or describe_changed_details(config, counterpart):
                 different[config.key.config] = counterpart, config
             else:
                 equal += 1
@@ -468,12 +471,16 @@ class ConfigPages:
             pages=paginate(total, page=request.get_page_number(), size=ROWS_PER_PAGE),
             can_write=partial(_can_change, self._center, request, access=PROPOSE),
             keys={},
+            details={},
         )
         async with self._diffs.take_turn():
             for key in view.different[view.pages.slice()]:
-                view.keys[key] = await compare_keys(
-                    self._center, *different[key], limit=MAX_DIFFERENCES_PER_ROW, is_summary=True
-                )
+                source, target = different[key]
+                view.details[key] = describe_changed_details(target, source)
+                if source.record.md5 != target.record.md5:
+                    view.keys[key] = await compare_keys(
+                        self._center, source, target, limit=MAX_DIFFERENCES_PER_ROW, is_summary=True
+                    )
         return self._render(request, "config_compare.html", view)
 
     async def _authorize_reader(self, request: PageRequest, key: ConfigKey) -> None:
@@ -528,6 +535,14 @@ def find_write_refusal(center: ConfigCenter, request: PageRequest, key: ConfigKe
 def _can_change(center: ConfigCenter, request: PageRequest, key: ConfigKey, access: str = WRITE) -> bool:
     is_managed = any(record.source for _, record in center.catalog.list_records(key))
     return not is_managed and center.access.can_access(request.viewer, key, access)
+
+
+def make_unreviewed_error() -> Problem:
+    detail = Phrase(
+        "nothing has been published or proposed, because you edited the form after the review. Check the "
+        "updated changes below, and then submit them again"
+    )
+    return Problem("conflict", detail, field="reviewed")
 
 
 def reveals_secrets(request: PageRequest) -> bool:

@@ -49,6 +49,7 @@ class ProposalView(NamedTuple):
     lines: list[DiffLine]
     findings: list[Finding]
     notices: list[Phrase]
+    releases: list[str]
     can_publish: bool
     is_own: bool
     command: str
@@ -115,6 +116,7 @@ class ProposalPages:
             lines=lines,
             findings=findings,
             notices=notices,
+            releases=[r.key.gray for r in center.catalog.gray_versions(key) if not r.record.is_staged],
             can_publish=center.access.can_access(viewer, key, WRITE),
             is_own=is_author and center.access.can_access(viewer, key, PROPOSE),
             command=format_command(

@@ -1,6 +1,5 @@
 """Replaces a string in many configurations, after a preview of every changed line."""
 
-import math
 from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final, NamedTuple
@@ -22,20 +21,19 @@ from rollbook_registry.console.configs.bulk_changes import (
     MAX_CHANGES,
     MAX_PREVIEW_CHARACTERS,
     TAKE_PREFIX,
-    UNDO_PATH,
     Outcome,
     PlannedChange,
     apply_selected,
+    count_changed,
     explain_refusal,
     list_excluded,
 )
-from rollbook_registry.console.configs.pages import CONFIGS_PATH, ConfigFormContext
+from rollbook_registry.console.configs.pages import CONFIGS_PATH, ConfigFormContext, make_unreviewed_error
 from rollbook_registry.console.framework.action_form import compute_version
 from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.recent_searches import get_search_text
-from rollbook_registry.console.framework.rendering import make_query_url
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, SEARCH_PATH
 from rollbook_registry.console.views.config_text import compare_texts
 
@@ -51,6 +49,7 @@ class ReplaceView(NamedTuple):
         gray: The gray releases that contain the string. They are not changed.
         digest: Identifies the strings that the preview is based on.
         excluded: The names of the configurations that are not selected.
+        pending: The number of configurations that are still to be changed, whether listed or not.
     """
 
     values: FormValues
@@ -62,7 +61,7 @@ class ReplaceView(NamedTuple):
     gray: Sequence[VersionKey] = ()
     digest: str = ""
     excluded: Collection[str] = ()
-    undo_url: str = ""
+    pending: int = 0
     max_note_length: int = MAX_NOTE_LENGTH
 
 
@@ -94,19 +93,23 @@ class ConfigReplacement:
         self._context.sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
         self._context.center.access.check_reads_any(request.viewer)
         replacement = Replacement(values.get_raw("old"), values.get_raw("new"))
-        view = ReplaceView(values, self._context.sessions.make_form_token(request.http))
         digest = compute_version([*replacement, values.get_text("namespace")])
+        is_reviewed = values.get_text("reviewed") == digest
+        if not is_reviewed:  # Other strings start a new replacement.
+            values = values.replace(periods="", changed="")
+        view = ReplaceView(values, self._context.sessions.make_form_token(request.http))
         async with self._queue.take_turn():
             try:
                 if not replacement.old or replacement.old == replacement.new:
                     raise missing_value("old", Phrase("a string that differs from its replacement"))
-                # If a string was edited after the preview, the new preview is shown instead.
-                if values.get_text("step") == "publish" and values.get_text("reviewed") == digest:
+                if values.get_text("step") == "publish":
+                    if not is_reviewed:
+                        raise make_unreviewed_error()
                     make_call = partial(self._make_call, replacement, check_note(values.get_text("note")))
                     outcomes = await apply_selected(
                         self._context.center, self._context.api, request, values, make_call
                     )
-                    view = view._replace(outcomes=outcomes, undo_url=_make_undo_url(outcomes))
+                    view = view._replace(outcomes=outcomes, values=_record_part(values, outcomes))
             except Problem as problem:
                 view = view._replace(problem=problem)
             view = view._replace(excluded=list_excluded(values, view.outcomes))
@@ -129,9 +132,8 @@ class ConfigReplacement:
         published = {outcome.key for outcome in view.outcomes if not outcome.failure}
         found = await self._context.center.search_configs(wanted, request.viewer)
         found = [c for c in found if not c.record.encrypted_data_key and c.key.config not in published]
-        if view.outcomes:
-            # Make room for the configurations that did not fit in the previous preview.
-            found.sort(key=lambda c: str(c.key.config) in view.excluded)
+        # Make room for the configurations that did not fit in the previous preview.
+        found.sort(key=lambda c: str(c.key.config) in view.excluded)
         # Configurations that cannot be changed come last, so that they cannot crowd out the others.
         refusals = {c.key: explain_refusal(self._context.center, request, c.key.config) for c in found[:2000]}
         changes, size = [], 0
@@ -148,14 +150,16 @@ class ConfigReplacement:
             changes.append(change)
             size += sum(len(line.text) for line in change.lines)
         gray = await search_gray_releases(self._context.center, wanted, request.viewer)
-        keys = [config.key for config in gray[:MAX_CHANGES]]
+        keys = [config.key for config in gray]
         # A change with a warning stays selected only if the viewer selected it for these same strings.
         is_reviewed = view.values.get_text("reviewed") == view.digest
         accepted = view.values.get_flags(TAKE_PREFIX) if is_reviewed else []
         warned = {str(change.key) for change in changes if change.warning}
         excluded = warned.difference(accepted).union(view.excluded)
+        skipped = {str(change.key) for change in changes if change.refusal}.union(view.excluded)
+        pending = sum(not refusals.get(c.key) and str(c.key.config) not in skipped for c in found)
         return view._replace(
-            changes=changes, unlisted=len(found) - len(changes), gray=keys, excluded=excluded
+            changes=changes, unlisted=len(found) - len(changes), gray=keys, excluded=excluded, pending=pending
         )
 
     async def _render(self, request: PageRequest, view: ReplaceView) -> web.Response:
@@ -169,18 +173,12 @@ class ConfigReplacement:
         )
 
 
-def _make_undo_url(outcomes: Sequence[Outcome]) -> str:
-    written = [(outcome.key, outcome.written) for outcome in outcomes if outcome.written is not None]
-    if not written:
-        return ""
-    # Limit the undo to the period of this replacement. Otherwise, it would include other changes by the same
-    # author that the timeline groups with it.
-    times = [record.changed_at for _, record in written]
-    since, until = min(times), math.nextafter(max(times), math.inf)
-    key, record = written[-1]
-    return make_query_url(
-        UNDO_PATH, {"config": str(key), "version": record.version}, since=since, until=until
-    )
+def _record_part(values: FormValues, outcomes: Sequence[Outcome]) -> FormValues:
+    """Add a published part of the replacement to the form, so that the count and the undo cover all parts."""
+    periods = values.get_text("periods").split()
+    if times := [outcome.written.changed_at for outcome in outcomes if outcome.written is not None]:
+        periods.append(f"{min(times)}-{max(times)}")
+    return values.replace(periods=" ".join(periods), changed=str(count_changed(values, outcomes)))
 
 
 def _preview(

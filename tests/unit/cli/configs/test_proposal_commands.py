@@ -109,3 +109,19 @@ async def test_the_review_of_a_proposal_shows_side_effects(run):
     proposed = await run("ann", "config propose db.yaml", "host: b\nurl: ${host}\n")
     assert "url changes too" in proposed.stderr
     assert "url changes too" in (await run("root", "config proposal show db.yaml")).stderr
+
+
+async def test_the_attributes_of_a_proposed_configuration_are_shown(run, registry):
+    login = await registry.server.logins.log_in("ann", SECRET, peer="127.0.0.1")
+    path = "/configs/new/proposal?type=yaml&description=Orders&tags=a,b"
+    await registry.request("PUT", path, data=b"a: 1", token=login.access_token)
+    assert "Attributes:   yaml; Orders; a,b\n" in (await run("root", "config proposal show new")).stdout
+
+
+async def test_a_proposed_copy_can_keep_its_type_and_a_diff_reports_another_type(run):
+    await run("ann", "config propose new --type yaml", "a: 1\n")
+    etag = json.loads((await run("root", "config proposal show new -o json")).stdout)["etag"]
+    await run("root", f"config proposal publish new --etag {etag}")
+    await run("root", "config put new -n test", "a: 1\n")
+    compared = await run("root", "config diff new --from-namespace test")
+    assert "Type differs: text in test and yaml in public" in compared.stderr

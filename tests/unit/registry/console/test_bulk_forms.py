@@ -17,6 +17,7 @@ from rollbook.model.configs import make_config_key
 from rollbook_common.configs.archive import ArchivedConfig
 from rollbook_registry.console import timeline_pages
 from rollbook_registry.console.configs import replace
+from rollbook_registry.console.framework.api_calls import ApiCaller
 
 pytestmark = pytest.mark.slow
 
@@ -127,6 +128,39 @@ async def test_a_replacement_links_to_an_undo_of_nothing_else(registry, ann):
     assert [find(registry, name).content for name in "abc"] == [b"host: old\n"] * 3
 
 
+async def test_an_undo_covers_every_part_of_a_replacement_and_nothing_between(registry, ann, monkeypatch):
+    monkeypatch.setattr(replace, "MAX_CHANGES", 1)
+    await preview_replacement(ann)
+    for count, name in enumerate("abc", 1):
+        await ann.submit(REPLACE, step="review")
+        assert f"Changed {count} of 3" in await ann.submit(REPLACE, step="publish", note=f"Part {name}")
+        await put(registry, f"after-{name}", "unrelated: true\n", f"note=Part {name}")
+    link = find_undo_link(ann.text)
+    assert "Undo these changes" not in await ann.submit(REPLACE, old="other", step="review")
+    await ann.open(link)
+    assert "Changed 3 of 3" in await ann.submit()
+    assert [find(registry, name).content for name in "abc"] == [b"host: old\n"] * 3
+
+
+async def test_an_undo_of_a_replacement_omits_a_change_that_was_made_during_it(registry, ann, monkeypatch):
+    call_api = ApiCaller.call_api
+
+    async def publish_first(self, request, call, viewer):
+        await put(registry, f"before-{call.path['dataId']}", "unrelated: true\n", "note=Other")
+        return await call_api(self, request, call, viewer)
+
+    await preview_replacement(ann)
+    monkeypatch.setattr(ApiCaller, "call_api", publish_first)
+    assert "before-" not in await ann.open(find_undo_link(await ann.submit(REPLACE, step="publish")))
+    assert list_selected(ann.form()) == "abc"
+
+
+@pytest.mark.parametrize(("periods", "status"), [("-", 400), ("nan-1", 400), ("1500000000-1500000001", 404)])
+async def test_an_undo_of_unknown_periods_fails(ann, periods, status):
+    await ann.open(f"/console/undo-configs?periods={periods}")
+    assert ann.status == status
+
+
 async def test_an_undo_covers_all_namespaces(registry, ann):
     await registry.request("PUT", "/configs/d?namespace=test", data=b"host: old\n")
     await preview_replacement(ann)
@@ -150,9 +184,10 @@ async def test_an_undo_in_parts_keeps_its_exclusions(registry, ann, monkeypatch)
     await put(registry, "d", "host: new\n", "note=Move")
     await preview_undo(registry, ann)
     await ann.submit(**clear("a"))
-    for name in "bc":
-        assert list_selected(ann.form()) == name
-        await ann.submit()
+    assert "Changed 1 of 3" in ann.text
+    assert list_selected(ann.form()) == "bc"
+    assert "Changed 3 of 3" in await ann.submit()
+    assert "will be skipped" not in ann.text
     assert list_selected(ann.form()) == ""
     assert find(registry, "a").content == b"host: new\n"
 

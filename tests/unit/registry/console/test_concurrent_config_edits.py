@@ -12,6 +12,8 @@ from tests.support.console.config_reviews import APP, find_version
 from tests.support.console.html_client import visitor
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 
+from rollbook.model.configs import STAGED_HEADER
+from rollbook_registry.configs.core.gray_release_matching import MAX_GRAY_VERSIONS
 from rollbook_registry.console.framework.api_calls import ApiCaller
 
 pytestmark = pytest.mark.slow
@@ -296,3 +298,111 @@ async def test_any_version_can_be_shown_and_compared(ann, send):
     assert [word in page for word in ("Earlier version 2", "Second", "Third")] == [True, True, False]
     assert await ann.open(f"{APP}/text?version=2") == "second: 2"
     assert "regular version 1 with regular version 2" in await ann.open(f"{APP}/diff?from=1&to=2")
+
+
+BLUE = "/gray/tag_blue"
+TO_GREEN = {"to": "tag", "clients": "green"}
+
+
+async def list_releases(send):
+    return [release["gray"] for release in (await send("GET", "/gray"))["gray"]]
+
+
+@pytest.mark.parametrize(
+    ("opened", "recipients", "variant"),
+    [
+        (BLUE, TO_GREEN, "tag_green"),
+        (BLUE, {"to": "beta", "clients": "10.0.0.2"}, "beta"),
+        (BETA, TO_GREEN, "tag_green"),
+        (BLUE, {"to": "formal", "clients": ""}, "formal"),
+    ],
+)
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_new_recipients_replace_the_opened_release(
+    ann, send, read, opened, recipients, variant, is_changed
+):
+    await send("PUT", opened, BASE)
+    await ann.open(f"{APP}/edit?to={re.split('[/?]', opened)[2]}")
+    assert 'value="propose"' not in await ann.submit(text=DRAFT, **recipients)
+    if is_changed:
+        await send("PUT", opened, FIX)
+        assert "This gray release was changed" in await ann.submit(step="publish")
+    assert "Stopped gray release" in await ann.submit(step="publish")
+    assert read(variant)[0] == (MERGED if is_changed else DRAFT)
+    assert await list_releases(send) == ([] if variant == "formal" else [variant])
+
+
+async def test_new_recipients_that_have_a_release_require_a_confirmation(ann, send, read):
+    await send("PUT", BLUE, DRAFT)
+    await send("PUT", "/gray/tag_green", FIX)
+    await ann.open(f"{APP}/edit?to=tag_blue")
+    assert "tag_green already exists" in await ann.submit(**TO_GREEN)
+    await ann.submit(step="publish")
+    assert (await list_releases(send), read("tag_green")[0]) == (["tag_green"], DRAFT)
+
+
+async def test_a_release_that_was_not_opened_is_never_stopped(ann, send):
+    await ann.open(f"{APP}/edit?to=beta")
+    await send("PUT", BETA, FIX)
+    assert "beta already exists" in await ann.submit(text=DRAFT, clients="10.0.0.2")
+    await ann.submit(**TO_GREEN)
+    await ann.submit(step="publish")
+    assert await list_releases(send) == ["beta", "tag_green"]
+
+
+@on_both_topologies
+async def test_a_promotion_during_the_write_leaves_no_new_release(ann, send, monkeypatch):
+    await send("PUT", BLUE, DRAFT)
+    await ann.open(f"{APP}/edit?to=tag_blue")
+    await ann.submit(**TO_GREEN)
+    call_api = ApiCaller.call_api
+
+    async def lose_the_race(*arguments):
+        monkeypatch.setattr(ApiCaller, "call_api", call_api)
+        await send("POST", f"{BLUE}/promote")
+        return await call_api(*arguments)
+
+    monkeypatch.setattr(ApiCaller, "call_api", lose_the_race)
+    assert "was promoted or stopped" in await ann.submit(step="publish")
+    assert await list_releases(send) == []
+    await send("PUT", BLUE, FIX)  # This release only shares its name with the one that was opened.
+    for _ in range(2):
+        await ann.submit(step="publish")
+    assert await list_releases(send) == ["tag_blue", "tag_green"]
+
+
+async def test_a_replacement_of_a_release_is_all_or_nothing_even_at_the_limit(send):
+    for n in range(MAX_GRAY_VERSIONS):
+        await send("PUT", f"/gray/tag_{n}", DRAFT)
+    before = await list_releases(send)
+    for path, text, status in (
+        ("/gray/tag_new?replaces=tag_0@2", DRAFT, 412),
+        ("?replaces=tag_0@2", DRAFT, 412),
+        ("/gray/tag_new?replaces=tag_0@1", " ", 400),
+        ("/gray/tag_0?replaces=tag_0@1", DRAFT, 400),
+        ("/gray/tag_new?replaces=formal@1", DRAFT, 400),
+    ):
+        await send("PUT", path, text, status=status)
+        assert await list_releases(send) == before
+    await send("PUT", "", FIX)
+    await send("PUT", "/gray/tag_new?replaces=tag_0@1", DRAFT)
+    assert await list_releases(send) == [*before[1:], "tag_new"]
+    await send("POST", "/gray/tag_new/promote", status=409)  # The release still lacks the fix.
+
+
+async def test_a_regular_version_can_replace_the_release_of_a_rollout(send):
+    await send("PUT", BETA, DRAFT, headers={STAGED_HEADER: "true"})
+    await send("PUT", "?replaces=beta@1", DRAFT)
+    assert await list_releases(send) == []
+
+
+@pytest.mark.parametrize(
+    ("reviewed", "edited"),
+    [({}, {"description": "New"}), ({}, TO_GREEN), (TO_GREEN, {"clients": "red"}), (TO_GREEN, {"app": "x"})],
+)
+@pytest.mark.parametrize("step", ["publish", "propose"])
+async def test_any_edit_after_the_review_is_reported(ann, send, read, reviewed, edited, step):
+    await ann.open(f"{APP}/edit")
+    await ann.submit(text=DRAFT, **reviewed)
+    assert "Nothing has been published or proposed" in await ann.submit(step=step, **edited)
+    assert (ann.status, read()[0], await list_releases(send)) == (409, BASE, [])

@@ -175,3 +175,28 @@ async def test_the_editor_and_the_review_of_a_proposal_show_side_effects(registr
     assert "url changes too" in await ann.submit(text="a: 2\nurl: ${a}\n")
     await ann.submit(step="propose")
     assert "url changes too" in await bob.open(REVIEW)
+
+
+async def test_a_proposal_for_a_new_configuration_keeps_its_attributes_through_an_edit(registry, team):
+    ann, bob, _ = team
+    address = APP.replace("app.yaml", "new")
+    await propose(ann, "a: 1", address, type="yaml", description="Draft", tags="a, b")
+    await ann.open(f"{address}/edit?from=proposal")
+    await ann.submit(description="")
+    await ann.submit(step="propose")
+    await bob.open(f"{address}/proposal")
+    await bob.submit(step="publish")
+    record = find_version(registry, key=KEY._replace(data_id="new")).record
+    assert (record.type, record.description, record.tags) == ("yaml", "", ("a", "b"))
+
+
+async def test_a_proposal_for_an_existing_configuration_says_what_it_leaves_unchanged(registry, team):
+    ann, bob, _ = team
+    await registry.request("PUT", "/configs/app.yaml/gray/tag_blue", data=b"a: 5", token=registry.root)
+    path = "/configs/app.yaml/proposal?type=json"
+    assert (await registry.request("PUT", path, data=b"{}", token=registry.root))[0] == 409
+    await ann.open(f"{APP}/edit?to=tag_blue")
+    assert "will not be copied" not in await ann.submit()
+    assert "will not be copied" in await ann.submit(description="From another namespace")
+    await ann.submit(step="propose")
+    assert "override the regular version: tag_blue" in await bob.open(REVIEW)

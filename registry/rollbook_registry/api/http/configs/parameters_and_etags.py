@@ -1,5 +1,6 @@
 """Parameters, authorization, preconditions, and responses that the configuration routes share."""
 
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from rollbook.model.configs import (
     CONFIG_TYPES,
     ENCRYPTED_DATA_KEY_HEADER,
     GRAY_HEADER,
+    GRAY_NAME_REGEX,
     IF_VERSION_HEADER,
     MAX_TAG_LENGTH,
     SOURCE_HEADER,
@@ -199,6 +201,22 @@ BASE_VERSION: Final[RouteParameter[int | None]] = RouteParameter(
     parse_value=parameters.make_integer_parameter(
         "base_version", 0, minimum=0, maximum=10**15, description=""
     ).parse_value,
+    default=None,
+)
+_RELEASE_VERSION: Final = rf"({GRAY_NAME_REGEX})@([0-9]{{1,15}})"
+
+
+def _parse_release_version(text: str) -> tuple[str, int]:
+    if match := re.fullmatch(_RELEASE_VERSION, text):
+        return match[1], int(match[2])
+    raise bad_value("replaces", text, "the name and version of a gray release, such as tag_blue@1")
+
+
+REPLACES: Final[RouteParameter[tuple[str, int] | None]] = RouteParameter(
+    name="replaces",
+    description="A gray release to stop atomically, as `NAME@VERSION`. Any other version returns 412.",
+    schema={"type": "string", "pattern": f"^{_RELEASE_VERSION}$"},
+    parse_value=_parse_release_version,
     default=None,
 )
 

@@ -12,6 +12,7 @@ from rollbook_registry.api.declarations.parameters import NAMESPACE_FILTER, make
 from rollbook_registry.api.declarations.route_types import ParameterValues, ResponseSpec, RouteAccess, route
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     BASE_VERSION,
+    DETAIL_PARAMETERS,
     KEY_PARAMETERS,
     NOTE,
     REVEAL,
@@ -19,6 +20,7 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     authorize_author,
     authorize_config_request,
     build_config_key,
+    build_details,
     describe_written,
     parse_etag,
     read_config_text,
@@ -26,7 +28,7 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.configs.config_center import ConfigCenter
-from rollbook_registry.configs.core.write_request import Author, ConfigDetails
+from rollbook_registry.configs.core.write_request import Author
 
 BETA_VERSION: Final = make_integer_parameter(
     "beta_version",
@@ -87,7 +89,7 @@ class ProposalsApi:
         "/configs/{dataId}/proposal",
         ResponseSpec(200, "The proposal is waiting for review.", type=ProposalInfo),
         operation_id="propose_config",
-        parameters=(*KEY_PARAMETERS, NOTE, BASE_VERSION),
+        parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, NOTE, BASE_VERSION),
         body=TEXT_BODY,
         access=RouteAccess.WRITE_RECORDS,
         extra_error_codes=("limit_reached",),
@@ -96,12 +98,13 @@ class ProposalsApi:
         """Propose new content for a configuration.
 
         No client receives the content until someone with write access publishes it. A configuration has at
-        most one proposal. You can replace your own, but someone else's proposal causes a 409.
+        most one proposal. You can replace your own, but someone else's proposal causes a 409. So does
+        setting an attribute, such as `type`, unless the configuration is new.
         """
         key = build_config_key(values)
         author = await self._authorize(request, key, PROPOSE, values[NOTE])
         author = author._replace(base_version=values[BASE_VERSION])
-        details = ConfigDetails(encrypted_data_key=request.headers.get(ENCRYPTED_DATA_KEY_HEADER))
+        details = build_details(values, request.headers.get(ENCRYPTED_DATA_KEY_HEADER))
         content = await read_config_text(request)
         proposal = await self._center.writer.propose(key, content, author=author, details=details)
         viewer = await request.authenticate()

@@ -54,6 +54,7 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     KEY_PARAMETERS,
     MD5,
     NOTE,
+    REPLACES,
     TAG,
     TEXT_BODY,
     TEXT_HEADERS,
@@ -466,7 +467,7 @@ class ConfigsApi:
         ResponseSpec(200, "The configuration was updated or was already identical.", type=ConfigInfo),
         ResponseSpec(201, "The configuration was created.", type=ConfigInfo),
         operation_id="publish_config",
-        parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, NOTE, DETACH, IMPORT),
+        parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, NOTE, DETACH, IMPORT, REPLACES),
         body=TEXT_BODY,
         access=RouteAccess.WRITE_CONFIGS,
         allows_dry_run=True,
@@ -483,7 +484,7 @@ class ConfigsApi:
         """
         key = build_config_key(values)
         author = await authorize_author(self._center, request, key, values[NOTE])
-        author = author._replace(is_import=bool(values[IMPORT]))
+        author = author._replace(is_import=bool(values[IMPORT]), replaces=values[REPLACES])
         if values[DETACH]:
             identity = await request.authenticate()
             permissions.check_can_bridge(identity, "make an imported copy writable")
@@ -506,7 +507,7 @@ class ConfigsApi:
                 return None
             if center.needs_confirmation or not center.enabled or not can_access(identity, key, WRITE):
                 return None
-            if detaches:
+            if detaches or values[REPLACES]:
                 return None
             author = Author.from_identity(identity, request.peer)
             author = author._replace(

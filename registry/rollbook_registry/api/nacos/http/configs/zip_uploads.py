@@ -13,11 +13,9 @@ from typing import Final
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_size
-from rollbook.model.configs import make_config_key
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.configs.archive_files import ArchiveLimits
 from rollbook_registry.api.serving.multipart_forms import UPLOAD_KEY, Upload, read_multipart_form
-from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.configs.config_center import ConfigCenter
 lazy from rollbook_common.configs.archive import ConfigArchive
@@ -49,8 +47,7 @@ _IMPORT_ADVICE: Final = "use rollbook config import, which does not have this li
 async def check_may_import(center: ConfigCenter, identity: ClientIdentity) -> None:
     """Reject a client that has no write permissions at all, before reading its request body."""
     await center.confirm_current()
-    if not any(grant.allows(WRITE) for grant, _ in center.access.list_grants(identity)):
-        center.access.check_access(identity, make_config_key("imported"), WRITE)
+    center.access.check_writes_any(identity)
 
 
 async def read_upload(request: web.Request, file_fields: Sequence[str] = ("file",)) -> Upload:
