@@ -82,7 +82,9 @@ async def test_a_replacement_in_two_parts_is_undone_completely(registry, page):
         await press(page, button)
         await expect(page.locator("#outcomes h2")).to_have_text("Changed 100 of 130 configurations.")
         await expect(page.get_by_role("link", name="Continue with 30")).to_be_in_viewport()
+        await page.get_by_role("link", name="Continue with 30").click()
         await press(page, button)
+        await expect(page.locator("#outcomes h2")).to_be_in_viewport()
         await expect(page.locator("#outcomes h2")).to_have_text("Changed 130 of 130 configurations.")
         await expect(page.locator(".note.warn")).to_have_count(0)
         assert {find_version(registry, key=key).content for key in keys} == {content}
