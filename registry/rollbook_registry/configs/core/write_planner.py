@@ -105,7 +105,7 @@ class ConfigPlanner:
             ending = self._plan_deletion(replaced, author)
         changes, config = self._plan_version(key, text, details, rule, author, condition)
         # A new regular version may already end the same release, if it belongs to a rollout.
-        changes += [end for end in ending if all(end.key != change.key for change in changes)]
+        changes += [change for change in ending if change[0] not in dict(changes)]
         # The rollout of a ConfigMap is exempt, because nobody else can publish its configurations.
         if rule is not None and rule.is_staged and not author.source and self._find_current(key) is None:
             check_rollout_is_current(self._catalog, key, text.md5, author.base_version)
