@@ -13,6 +13,7 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_bridge.remote_is_self_check import fetch_remote_boot_ids
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.nacos_client.listings import RemoteNamespace, RemoteServer
+from rollbook_common.program.problems import suppress_problem
 
 log = structlog.get_logger("rollbook.bridge")
 
@@ -79,12 +80,9 @@ async def _check_uncreated(
 async def _is_in_use(namespace: str, *listings: Callable[[str], Awaitable[object]]) -> bool:
     """Return whether a namespace contains anything that the user may list."""
     for list_items in listings:
-        try:
+        with suppress_problem("forbidden"):
             if await list_items(namespace):
                 return True
-        except Problem as problem:
-            if problem.code != "forbidden":
-                raise
     return False
 
 
@@ -99,12 +97,9 @@ async def _check_unlisted(remote: RemoteServer, namespace: str) -> None:
         if problem.code != "forbidden":
             raise
         remote.warnings.clear()
-        try:
+        with suppress_problem("forbidden"):
             if await remote.list_services(namespace) or not remote.warnings:
                 return
-        except Problem as other:
-            if other.code != "forbidden":
-                raise
         detail = (
             f"missing read permission for the remote namespace {namespace}: {problem.detail}; without it, "
             f"the bridge cannot verify that {namespace} is a namespace ID"

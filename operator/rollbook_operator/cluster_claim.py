@@ -25,6 +25,7 @@ from rollbook.backoff import compute_backoff
 from rollbook.errors import Problem
 from rollbook.net.registry_address import parse_session_url
 from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
+from rollbook_common.program.problems import suppress_problem
 from rollbook_common.program.shell_commands import format_command
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
@@ -185,13 +186,10 @@ class ClusterClaim:
                 if holder or not self._is_held:
                     self._is_held = False
                     await self._check_may_replace(holder)
-                try:
+                # Several replicas without etcd cannot store a claim, but have no records to protect.
+                with suppress_problem("not_supported"):
                     await self.client.write_claim(self._cluster_id, etag)
                     log.info("registry_claimed", cluster=self._cluster_id, before=holder or NO_CLAIM)
-                except Problem as problem:
-                    # Several replicas without etcd cannot store a claim, but have no records to protect.
-                    if problem.code != "not_supported":
-                        raise
             self._is_held, self._last_report = True, ""
             self._elector.replaceable_claim = self._cluster_id
 

@@ -59,6 +59,7 @@ from rollbook_common.api.config_delivery import FILE_KEPT
 from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.responses import DriftReport, Namespaces
 from rollbook_common.api.rollout_updates import MAX_CONFIGS_PER_UPDATE, RolloutConfig, RolloutUpdate
+from rollbook_common.program.problems import suppress_problem
 from rollbook_operator.core.config_source_field import SOURCE_PREFIX, PublishedConfig, parse_source
 from rollbook_operator.core.resource_kinds import ResourceKind
 
@@ -207,13 +208,10 @@ class RegistryClient(HttpClient):
 
     async def read_history(self, key: ConfigKey) -> list[ConfigInfo]:
         """Return the regular versions, newest first. The history outlives the configuration."""
-        try:
+        with suppress_problem("not_found"):
             path = f"{config_url_path(key.data_id)}/history"
             return (await self.get(path, ConfigHistory, make_scope_query(key))).versions
-        except Problem as problem:
-            if problem.code == "not_found":
-                return []
-            raise
+        return []
 
     async def read_last_source(self, key: ConfigKey) -> str:
         """Return the source of the ConfigMap that last published a configuration, or an empty string."""
@@ -241,27 +239,21 @@ class RegistryClient(HttpClient):
     async def read_content(self, key: ConfigKey) -> bytes | None:
         """Return the content of a configuration's regular version, or ``None`` if it does not exist."""
         path = f"{config_url_path(key.data_id)}/gray/{FORMAL}"
-        try:
+        with suppress_problem("not_found"):
             return (await self.send("GET", path, query=make_scope_query(key))).body
-        except Problem as problem:
-            if problem.code == "not_found":
-                return None
-            raise
+        return None
 
     async def read_kept_content(self, key: ConfigKey) -> bytes | None:
         """Return the last content of a deleted configuration, if pods are still using it from their files."""
         path, query = f"{config_url_path(key.data_id)}/history", make_scope_query(key)
-        try:
+        with suppress_problem("not_found"):
             deletion, *earlier = (await self.get(path, ConfigHistory, query)).versions
             if deletion.md5 or not earlier:
                 return None
             if all(client.state != FILE_KEPT for client in (await self.read_clients(key)).clients):
                 return None
             return (await self.send("GET", f"{path}/{earlier[0].version}", query=query)).body
-        except Problem as problem:
-            if problem.code == "not_found":
-                return None
-            raise
+        return None
 
     async def read_rollouts(self) -> dict[ConfigKey, ConfigInfo]:
         """List the configurations that have an unfinished rollout."""

@@ -16,7 +16,13 @@ from rollbook.model import ServicePage
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook_cli.admin.passwords import read_password
 from rollbook_cli.completion import complete_context_name
-from rollbook_cli.connection.api_client import ApiClient, RefusedError, open_http, parse_at_option
+from rollbook_cli.connection.api_client import (
+    ApiClient,
+    RefusedError,
+    open_http,
+    parse_at_option,
+    suppress_refusal,
+)
 from rollbook_cli.connection.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
 from rollbook_cli.connection.namespace_titles import (
     ID_PREFIX,
@@ -194,11 +200,8 @@ def log_out(context: click.Context, name: str | None) -> None:
 async def _revoke_token(saved: SavedContext) -> None:
     async with open_http(_make_saved_settings(saved)["tls"]) as http:
         http.headers[PROBE_HEADER] = "1"  # An expired token does not indicate a misconfigured client.
-        try:
+        with suppress_refusal("unauthenticated", "token_expired"):
             await ApiClient(saved.url, http, saved.token).send("POST", "/logout")
-        except RefusedError as error:
-            if error.code not in {"unauthenticated", "token_expired"}:
-                raise
 
 
 class _Identity(msgspec.Struct):

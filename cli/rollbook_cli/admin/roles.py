@@ -15,7 +15,7 @@ import msgspec
 
 from rollbook.model.identifiers import make_service_key
 from rollbook.patterns import matches_wildcards
-from rollbook_cli.connection.api_client import ApiClient, RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError, suppress_refusal
 from rollbook_cli.connection.conditional_writes import require_unchanged, retry_if_changed
 from rollbook_cli.connection.namespace_titles import reject_titles
 from rollbook_cli.output import exit_codes
@@ -273,12 +273,9 @@ async def set_role(api: ApiClient, role: str, *, yes: bool, **options: Any) -> N
 
 async def _replace_role(api: ApiClient, role: str, wanted: Role, *, yes: bool) -> Role:
     """Replace a role and report what it loses. The write is conditional, so that the report is complete."""
-    try:
+    current, unchanged = Role(), require_unchanged(None)
+    with suppress_refusal("not_found"):
         current, unchanged = await _fetch_role(api, role)
-    except RefusedError as error:
-        if error.code != "not_found":
-            raise
-        current, unchanged = Role(), require_unchanged(None)
     if current.built_in and not wanted.permissions:
         current.grants = []  # the registry preserves built-in grants, so do not report them as removed
     kept = wanted.list_entries()

@@ -38,7 +38,7 @@ from rollbook_cli.configs.content import (
 from rollbook_cli.configs.directories import DirectoryWriter, iter_directory_files, read_export_origins
 from rollbook_cli.configs.import_targets import choose_targets
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
-from rollbook_cli.connection.api_client import ApiClient, RefusedError
+from rollbook_cli.connection.api_client import ApiClient, suppress_refusal
 from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.connection.namespace_titles import describe_namespace, format_namespace
 from rollbook_cli.connection.write_target import check_write_target, fetch_pod_access, find_unread_namespaces
@@ -415,13 +415,10 @@ async def _exclude_outdated(
 
 
 async def _fetch_history(api: ApiClient, key: ConfigKey) -> list[ConfigInfo]:
-    try:
+    with suppress_refusal("not_found"):
         path = f"{config_url_path(key.data_id)}/history"
         return (await api.get(path, ConfigHistory, make_scope_query(key))).versions
-    except RefusedError as error:
-        if error.code != "not_found":
-            raise
-        return []
+    return []
 
 
 async def _differs(api: ApiClient, item: _PlannedImport, info: ConfigInfo) -> bool:

@@ -10,6 +10,7 @@ import contextlib
 import copy
 import json
 import ssl
+from collections.abc import Iterator
 from http import HTTPStatus
 from urllib.parse import urlencode, urlsplit
 
@@ -60,6 +61,16 @@ class RefusedError(click.ClickException):
         super().__init__(message)
         self.code = code
         self.field = field
+
+
+@contextlib.contextmanager
+def suppress_refusal(*codes: str) -> Iterator[None]:
+    """Like `contextlib.suppress`, but only for a `RefusedError` with one of these codes."""
+    try:
+        yield
+    except RefusedError as error:
+        if error.code not in codes:
+            raise
 
 
 class _Login(msgspec.Struct, rename="camel"):

@@ -9,7 +9,7 @@ from typing import Final
 
 import click
 
-from rollbook_cli.connection.api_client import ApiClient, RefusedError
+from rollbook_cli.connection.api_client import ApiClient, suppress_refusal
 
 _MAX_ATTEMPTS: Final = 50
 """An attempt fails only if another client has just changed the record, so there is no need to back off."""
@@ -28,21 +28,15 @@ def require_unchanged(etag: str | None) -> dict[str, str]:
 
 async def fetch_for_update[T](api: ApiClient, path: str, type_: type[T]) -> tuple[T | None, dict[str, str]]:
     """Return a record, or ``None`` if it does not exist, and the headers from `require_unchanged`."""
-    try:
+    with suppress_refusal("not_found"):
         response = await api.send("GET", path, query=api.scope)
-    except RefusedError as error:
-        if error.code != "not_found":
-            raise
-        return None, require_unchanged(None)
-    return api.decode(response, type_), require_unchanged(response.headers.get("ETag", ""))
+        return api.decode(response, type_), require_unchanged(response.headers.get("ETag", ""))
+    return None, require_unchanged(None)
 
 
 async def retry_if_changed[T](what: str, read_and_write: Callable[[], Awaitable[T]]) -> T:
     """Call ``read_and_write`` until the precondition of its write is satisfied, and return its result."""
     for _ in range(_MAX_ATTEMPTS):
-        try:
+        with suppress_refusal("precondition_failed"):
             return await read_and_write()
-        except RefusedError as error:
-            if error.code != "precondition_failed":
-                raise
     raise click.ClickException(f"{what} was not updated, because other clients keep changing it")

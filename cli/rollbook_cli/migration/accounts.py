@@ -13,7 +13,7 @@ import msgspec
 
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.admin.roles import BUILT_IN_ROLES, PROPOSE, READ, WRITE, WRITE_ONLY, Permissions
-from rollbook_cli.connection.api_client import ApiClient, RefusedError
+from rollbook_cli.connection.api_client import ApiClient, suppress_refusal
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import GrantSpec, Role, ServiceGrantSpec, record_id
 from rollbook_cli.migration.report import Report
@@ -76,13 +76,10 @@ class AccountComparison:
 
     async def _fetch_users(self) -> dict[str, bool] | None:
         """Return whether each user is an administrator, or ``None`` if logins are disabled in Rollbook."""
-        try:
+        with suppress_refusal("conflict"):
             found = await self._api.fetch_json("/users", UserList, scoped=False)
-        except RefusedError as error:
-            if error.code != "conflict":
-                raise
-            return None
-        return {user.username: user.administrator for user in found.users}
+            return {user.username: user.administrator for user in found.users}
+        return None
 
     async def _compare_permissions(self, user: str) -> None:
         add = functools.partial(self._report.add, "", "permission", user)

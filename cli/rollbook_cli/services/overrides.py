@@ -15,7 +15,7 @@ from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path
 from rollbook_cli.completion import INSTANCE_NAME, SERVICE_NAME
-from rollbook_cli.connection.api_client import ApiClient, RefusedError
+from rollbook_cli.connection.api_client import ApiClient, RefusedError, suppress_refusal
 from rollbook_cli.connection.conditional_writes import fetch_for_update, require_unchanged, retry_if_changed
 from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles
 from rollbook_cli.output.follow_ups import format_follow_up
@@ -286,15 +286,10 @@ async def delete_override(api: ApiClient, service: str, which: str, *, exact: bo
     deleted = []
     for key in dict.fromkeys([*present, *stored]):
         delete = partial(_delete_key, api, service, key, is_current=key in present, online=online)
-        try:
-            result = await retry_if_changed(f"the override of instance {key}", delete)
-        except RefusedError as error:
-            if error.code != "not_found":
-                raise
-            continue
-        if result:
-            click.echo(result)
-            deleted.append(key)
+        with suppress_refusal("not_found"):
+            if result := await retry_if_changed(f"the override of instance {key}", delete):
+                click.echo(result)
+                deleted.append(key)
     if not deleted:
         await print_hints(api, service)
         command = format_follow_up(t"rollbook override get {service}", **api.scope)

@@ -15,7 +15,7 @@ from rollbook.model.records import RESOURCE_METADATA_KEY, ServiceSettings, repla
 from rollbook.model.traffic_split import Subset, SubsetShare, check_split, divide_traffic, find_fallback
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.connection.api_client import ApiClient, RefusedError
+from rollbook_cli.connection.api_client import ApiClient, suppress_refusal
 from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.connection.write_target import check_write_target
 from rollbook_cli.output.formats import output_option, print_result
@@ -78,12 +78,9 @@ async def split_traffic(
 
 async def _release_retained_split(api: ApiClient, path: str) -> None:
     """Make callers discard a split that they still apply although the registry has lost it."""
-    try:
+    with suppress_refusal("not_found", "precondition_failed"):
         # The precondition protects any settings that someone has written in the meantime.
         await api.send_json("DELETE", f"{path}/settings", type(None), headers=require_unchanged(None))
-    except RefusedError as error:
-        if error.code not in {"not_found", "precondition_failed"}:
-            raise
 
 
 def _parse_split(words: tuple[str, ...]) -> tuple[Subset, ...]:

@@ -9,6 +9,7 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook_common.nacos.messages import GrpcInstance
 from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 from rollbook_common.nacos_client.json_endpoints import PAGE_SIZE, Response, convert, read
+from rollbook_common.program.problems import suppress_problem
 
 _WHOLE_PAGE: Final[dict[str, Any]] = {"pageNo": 1, "pageSize": PAGE_SIZE}
 
@@ -67,11 +68,8 @@ async def read_service(api: RemoteHttpApi, service: ServiceKey) -> NacosService:
 async def list_all_instances(api: RemoteHttpApi, service: ServiceKey) -> list[NacosInstance]:
     """List a service's instances. Only Nacos 2.3 to 2.5 can list all instance clusters in one request."""
     new, old = _name_service(service)
-    try:
+    with suppress_problem("not_found"):
         return _unpack(await read(api, _InstancePage, {"/v2/ns/catalog/instances": old | _WHOLE_PAGE}))
-    except Problem as problem:
-        if problem.code != "not_found":
-            raise
     instances = []
     for cluster in (await read_service(api, service)).clusters:
         query = {"clusterName": cluster} | _WHOLE_PAGE
@@ -86,14 +84,11 @@ async def list_all_instances(api: RemoteHttpApi, service: ServiceKey) -> list[Na
 
 async def find_service_namespaces(api: RemoteHttpApi) -> set[str] | None:
     """Return the IDs that contain services, whether created or not, or ``None`` if Nacos cannot list them."""
-    try:
+    with suppress_problem("not_found"):
         found = await read(api, dict[str, Any], {"/v1/ns/service/names": {}})
-    except Problem as problem:
-        if problem.code != "not_found":
-            raise
-        return None
-    by_namespace = convert(found.get("services", found.get("META-INF/services")), dict[str, list[str]])
-    return {namespace for namespace, names in by_namespace.items() if names}
+        by_namespace = convert(found.get("services", found.get("META-INF/services")), dict[str, list[str]])
+        return {namespace for namespace, names in by_namespace.items() if names}
+    return None
 
 
 def _unpack(page: _InstancePage) -> list[NacosInstance]:

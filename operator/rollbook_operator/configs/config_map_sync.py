@@ -23,6 +23,7 @@ from rollbook import events
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook_common.program.pacing import Pacer
+from rollbook_common.program.problems import suppress_problem
 from rollbook_common.program.shell_commands import format_command
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_common.rollouts.change import StagedChange, find_precedent
@@ -496,14 +497,10 @@ class ConfigPublisher:
     async def _take_over(self, key: ConfigKey, config: DesiredConfig, preconditions: Iterable[str]) -> None:
         """Publish a configuration that no ConfigMap manages, unless it already exists with other content."""
         for replaced_md5 in preconditions:
-            try:
+            with suppress_problem("precondition_failed"):
                 await self._registry_client.publish_config(
                     key, config.content, config.published, replaced_md5=replaced_md5
                 )
-            except Problem as problem:
-                if problem.code != "precondition_failed":
-                    raise
-            else:
                 return
         raise Problem(
             "precondition_failed",
