@@ -19,6 +19,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
+from rollbook.errors import Problem
 from rollbook_cli.connection import server_choice
 from rollbook_cli.connection.api_client import ApiClient, RefusedError, UnreachableError, open_http
 from rollbook_cli.connection.namespace_titles import resolve_namespace, warn_of_unknown_namespace
@@ -45,7 +46,11 @@ class _TakesGlobalOptions(click.Command):
         }
         ctx.find_root().params |= given
         self._prepare(ctx)
-        return super().invoke(ctx)
+        try:
+            return super().invoke(ctx)
+        except Problem as problem:
+            # The SDK's validators reject an argument with this error. A server's errors are `RefusedError`s.
+            raise click.UsageError(problem.detail, ctx) from None
 
     def _prepare(self, ctx: click.Context) -> None:
         """Run after the global options have been parsed and before the command's function."""

@@ -11,7 +11,6 @@ from urllib.parse import urlsplit
 import click
 import msgspec
 
-from rollbook.errors import Problem
 from rollbook.model import ServicePage
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook_cli.admin.passwords import read_password
@@ -109,7 +108,7 @@ def log_in(
         token_file=str(Path(token_file).absolute()) if token_file else "",
     )
     if not saved.namespace.startswith((ID_PREFIX, TITLE_PREFIX)):
-        _check_namespace_option(saved.namespace or DEFAULT_NAMESPACE)
+        check_namespace(saved.namespace or DEFAULT_NAMESPACE, "--namespace")
     asyncio.run(_authenticate(saved, password_file))
     with edit_contexts() as contexts:
         contexts.contexts[name], contexts.current = saved, name
@@ -118,13 +117,6 @@ def log_in(
     else:
         result = f"Connected to {url} without credentials"
     click.echo(f"{result}. The current context is now {name}.")
-
-
-def _check_namespace_option(namespace: str) -> str:
-    try:
-        return check_namespace(namespace, "--namespace")
-    except Problem as problem:
-        raise click.UsageError(problem.detail) from None
 
 
 def _make_saved_settings(saved: SavedContext) -> dict[str, Any]:
@@ -302,7 +294,7 @@ def set_context(context: click.Context, name: str | None) -> None:
     saved = read_contexts().find(selected)
 
     async def save(api: ApiClient) -> None:
-        namespace = _check_namespace_option(api.scope["namespace"])
+        namespace = check_namespace(api.scope["namespace"], "--namespace")
         with edit_contexts() as contexts:
             contexts.find(selected).namespace = namespace
         click.echo(f"Context {selected} now uses namespace {await describe_namespace(api)}")

@@ -8,7 +8,6 @@ from typing import Any
 
 import click
 
-from rollbook.errors import Problem
 from rollbook.model.identifiers import MAX_PORT, check_service
 from rollbook_cli.connection.server_choice import is_on_command_line, load_client_settings
 from rollbook_cli.dev.supervisor import DevOptions, run_until_stopped
@@ -93,10 +92,7 @@ def run_dev(context: click.Context, /, **options: Any) -> None:
 
 
 def _check_options(options: DevOptions) -> None:
-    try:
-        check_service(options.name, "--name")
-    except Problem as problem:
-        raise click.UsageError(problem.detail) from None
+    check_service(options.name, "--name")
     if not options.command:
         if options.instances > 1:
             raise click.UsageError(

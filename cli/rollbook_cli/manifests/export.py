@@ -77,10 +77,7 @@ async def export_manifests(
         for kind in KINDS.values()
         if (kind not in CONFIG_KINDS or configs) and (kind not in NAMED_KINDS or all_namespaces)
     ]
-    try:
-        namespace = None if all_namespaces else check_namespace(api.scope["namespace"], "--namespace")
-    except Problem as problem:
-        raise click.UsageError(problem.detail) from None
+    namespace = None if all_namespaces else check_namespace(api.scope["namespace"], "--namespace")
     records, gaps = await _fetch_exported(api, chosen, namespace, is_explicit=bool(kinds))
     gaps += _find_invalid(records)
     where = f"namespace {namespace}" if namespace else "all namespaces"

@@ -6,7 +6,6 @@ another set or the operator has taken it over.
 
 import click
 
-from rollbook.errors import Problem
 from rollbook.model.identifiers import check_config_group, check_namespace
 from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.manifests.changes import Change, plan_changes, write_change, write_changes
@@ -19,12 +18,9 @@ def check_prune_options(name: str, *, namespace: str, group: str) -> None:
             f"invalid --prune {name!r}: must be 1 to 100 letters, digits, '_', '.' or '-', starting with a "
             "letter or digit"
         )
-    try:
-        check_namespace(namespace, "--namespace")
-        if group not in {".", ".."}:  # These two group names are valid for services but not configurations.
-            check_config_group(group, "--group")
-    except Problem as problem:
-        raise click.UsageError(problem.detail) from None
+    check_namespace(namespace, "--namespace")
+    if group not in {".", ".."}:  # These two group names are valid for services but not configurations.
+        check_config_group(group, "--group")
 
 
 async def skip_foreign_records(prune_set: PruneSet, deletions: list[Change]) -> list[Change]:

@@ -5,7 +5,6 @@ from typing import Final
 
 import click
 
-from rollbook.errors import Problem
 from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.manifests.export import print_manifests
 from rollbook_cli.manifests.schema import KINDS
@@ -133,16 +132,11 @@ async def show_migration_status(
     Exits with 0 if Nacos can be switched off, 1 if it is still needed, and 2 if something could not be
     checked. The exit status is the same with --manifests.
     """
-    try:
-        addresses = [remote_settings.parse_remote_address(text, remote_grpc_port) for text in remote]
-        settings = NacosSettings(addresses, remote_credentials_file, remote_ca_file)
-        remote_settings.check_remote_settings(settings)
-        mapping = remote_settings.parse_namespace_map(namespaces) if namespaces else {}
-        login = (
-            remote_settings.read_credentials(remote_credentials_file)[0] if remote_credentials_file else ""
-        )
-    except Problem as problem:
-        raise click.UsageError(problem.detail) from None
+    addresses = [remote_settings.parse_remote_address(text, remote_grpc_port) for text in remote]
+    settings = NacosSettings(addresses, remote_credentials_file, remote_ca_file)
+    remote_settings.check_remote_settings(settings)
+    mapping = remote_settings.parse_namespace_map(namespaces) if namespaces else {}
+    login = remote_settings.read_credentials(remote_credentials_file)[0] if remote_credentials_file else ""
     local_names = {id_: local for local, id_ in mapping.items()}
     report = await compare_with_nacos(
         api,

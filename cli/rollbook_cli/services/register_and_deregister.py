@@ -149,10 +149,7 @@ async def _run_command(api: ApiClient, entry: Entry, check: Check, command: tupl
         raise click.ClickException("--port is supported only on Linux and macOS")
     if check.type == "https":
         raise click.UsageError("invalid --check 'https': must be tcp, http or none when --port is set")
-    try:
-        validate_health_check(check)
-    except Problem as problem:
-        raise click.UsageError(problem.detail) from None
+    validate_health_check(check)
     check_command(command)
     return await run_instance(api, entry, check, command)
 

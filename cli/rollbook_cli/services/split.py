@@ -8,7 +8,6 @@ import click
 import msgspec
 
 from rollbook.balance import eligible
-from rollbook.errors import Problem
 from rollbook.model import ServiceList
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
 from rollbook.model.records import RESOURCE_METADATA_KEY, ServiceSettings, replace_split
@@ -88,10 +87,7 @@ def _parse_split(words: tuple[str, ...]) -> tuple[Subset, ...]:
         raise click.UsageError("each selector must be followed by a percentage, as in version=v2 5%")
     pairs = zip(words[::2], words[1::2], strict=True)
     split = tuple(Subset(selector=selector, percent=_parse_percent(text)) for selector, text in pairs)
-    try:
-        check_split(split)
-    except Problem as problem:
-        raise click.UsageError(problem.detail) from None
+    check_split(split)
     return split
 
 
