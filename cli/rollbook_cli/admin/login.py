@@ -36,7 +36,7 @@ from rollbook_cli.connection.server_choice import (
     is_same_address,
     make_client_settings,
 )
-from rollbook_cli.output.formats import output_option, print_result
+from rollbook_cli.output.formats import output_option, print_result, print_table
 from rollbook_cli.subcommand_base import (
     GroupWithGlobalOptions,
     LocalCommand,
@@ -47,7 +47,7 @@ from rollbook_cli.subcommand_base import (
 from rollbook_common.api.rejections import PROBE_HEADER
 from rollbook_common.files.text_encoding import decode_text
 from rollbook_common.program.shell_commands import format_command
-from rollbook_common.program.tables import format_table, make_visible
+from rollbook_common.program.tables import make_visible
 
 
 @click.command("login", cls=LocalCommand)
@@ -245,12 +245,7 @@ def list_contexts(output: str) -> None:
     rows = [("CURRENT", "NAME", "ADDRESS", "NAMESPACE", "CREDENTIALS")]
     rows += [("*" * c["current"], c["name"], c["url"], c["namespace"], c["credentials"]) for c in found]
     nothing = f"No contexts found in {get_contexts_path()}. Create one with `rollbook login ADDRESS`."
-    print_result(
-        output,
-        found,
-        lambda: format_table(rows) if found else nothing,
-        names=lambda: sorted(contexts.contexts),
-    )
+    print_table(output, found, rows, nothing=nothing, names=sorted(contexts.contexts))
 
 
 @click.command("current")

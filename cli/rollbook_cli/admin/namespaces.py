@@ -17,10 +17,9 @@ from rollbook_cli.connection.namespace_titles import (
     suggest_namespaces,
 )
 from rollbook_cli.output import exit_codes
-from rollbook_cli.output.formats import output_option, print_result
+from rollbook_cli.output.formats import output_option, print_table
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import Namespaces, NamespaceShown
-from rollbook_common.program.tables import format_table
 
 
 async def fetch_namespaces(api: ApiClient) -> list[NamespaceShown]:
@@ -55,12 +54,8 @@ async def get_namespaces(api: ApiClient, name: str | None, output: str) -> None:
         instances = _format_share(each.instances, record.max_instances)
         rows.append((each.namespace, services, instances, record.title, record.description))
     nothing = f"Namespace {name} not found" if name else "No namespaces found"
-    print_result(
-        output,
-        [msgspec.structs.replace(each, etag="") for each in found],
-        lambda: format_table(rows) if found else nothing,
-        names=lambda: [each.namespace for each in found],
-    )
+    result = [msgspec.structs.replace(each, etag="") for each in found]
+    print_table(output, result, rows, nothing=nothing, names=[each.namespace for each in found])
     if name and not found:
         click.echo(suggest_namespaces(name, await fetch_titles(api)), err=True)
         raise click.exceptions.Exit(exit_codes.NOT_FOUND)

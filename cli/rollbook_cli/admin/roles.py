@@ -20,7 +20,7 @@ from rollbook_cli.connection.conditional_writes import require_unchanged, retry_
 from rollbook_cli.connection.namespace_titles import reject_titles
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.follow_ups import format_follow_up
-from rollbook_cli.output.formats import output_option, print_result
+from rollbook_cli.output.formats import output_option, print_result, print_table
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
 from rollbook_common.program.tables import format_table
 
@@ -164,12 +164,9 @@ async def get_roles(api: ApiClient, name: str | None, output: str) -> None:
             rows.append((*who, *grant))
     if not any(row[-1] for row in rows[1:]):
         rows = [row[:-1] for row in rows]
-    print_result(
-        output,
-        [msgspec.structs.replace(role, etag=msgspec.UNSET) for role in roles],
-        lambda: format_table(rows) if roles else f"Role {name} not found" if name else "No roles found",
-        names=lambda: [str(role.role) for role in roles],
-    )
+    result = [msgspec.structs.replace(role, etag=msgspec.UNSET) for role in roles]
+    nothing = f"Role {name} not found" if name else "No roles found"
+    print_table(output, result, rows, nothing=nothing, names=[str(role.role) for role in roles])
     if stored.warning and roles:
         click.echo(stored.warning, err=True)
     if name and not roles:

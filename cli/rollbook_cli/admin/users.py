@@ -8,10 +8,9 @@ import click
 from rollbook_cli.admin.passwords import read_password
 from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.output import exit_codes
-from rollbook_cli.output.formats import output_option, print_result
+from rollbook_cli.output.formats import output_option, print_table
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import EndedSessions, UserList, UserShown
-from rollbook_common.program.tables import format_table
 
 
 @api_command("get")
@@ -27,12 +26,7 @@ async def get_users(api: ApiClient, name: str | None, output: str) -> None:
     rows = [("USER", "ADMINISTRATOR")]
     rows += [(user.username, "yes" if user.administrator else "no") for user in found]
     nothing = f"User {name} not found" if name else "No users found"
-    print_result(
-        output,
-        found,
-        lambda: format_table(rows) if found else nothing,
-        names=lambda: [user.username for user in found],
-    )
+    print_table(output, found, rows, nothing=nothing, names=[user.username for user in found])
     if name and not found:
         raise click.exceptions.Exit(exit_codes.NOT_FOUND)
 

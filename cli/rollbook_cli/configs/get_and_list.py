@@ -128,9 +128,4 @@ async def _list_configs(api: ApiClient, search: str, output: str) -> None:
         for c in found
     ]
     result = [select_fields(config, *PRINTED_FIELDS) for config in found]
-    print_result(
-        output,
-        result,
-        lambda: format_table(rows),
-        names=lambda: [c.data_id for c in found],
-    )
+    print_result(output, result, lambda: format_table(rows), names=lambda: [c.data_id for c in found])

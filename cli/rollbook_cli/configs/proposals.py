@@ -25,11 +25,10 @@ from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.configs.key_commands import warn_of_edit
 from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.output.follow_ups import format_follow_up
-from rollbook_cli.output.formats import format_time, output_option, print_result
+from rollbook_cli.output.formats import format_time, output_option, print_result, print_table
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
 from rollbook_common.configs.formats import select_format
 from rollbook_common.configs.secret_masking import mask_secrets
-from rollbook_common.program.tables import format_table
 
 
 def _check_etag(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
@@ -131,12 +130,7 @@ async def list_proposals(api: ApiClient, output: str, *, all_namespaces: bool) -
     rows += [
         (p.namespace, p.group, p.data_id, format_time(p.proposed_at), p.proposed_by, p.note) for p in found
     ]
-    print_result(
-        output,
-        found,
-        lambda: format_table(rows) if found else "No proposals found.",
-        names=lambda: [p.data_id for p in found],
-    )
+    print_table(output, found, rows, nothing="No proposals found.", names=[p.data_id for p in found])
 
 
 @api_command("show")

@@ -35,11 +35,10 @@ from rollbook_cli.diagnose.pod_comparison import (
 )
 from rollbook_cli.manifests.apply import files_option, print_differences
 from rollbook_cli.output import exit_codes
-from rollbook_cli.output.formats import output_option, print_result
+from rollbook_cli.output.formats import output_option, print_result, print_table
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.responses import DriftReport, ExplainedInstance
 from rollbook_common.program.extras import format_install_hint
-from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
 lazy from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
@@ -71,12 +70,7 @@ async def list_drift(api: ApiClient, output: str) -> None:
         (d.kind, f"{d.seconds:.0f} s", d.owner, ",".join(d.addresses), ",".join(d.services), d.because)
         for d in sorted(found, key=lambda d: (d.kind, -d.seconds))
     ]
-    print_result(
-        output,
-        found,
-        lambda: format_table(rows) if found else no_drift,
-        names=lambda: [each.owner for each in found],
-    )
+    print_table(output, found, rows, nothing=no_drift, names=[each.owner for each in found])
 
 
 @api_command("diff")

@@ -3,7 +3,7 @@
 Tables are meant for people. The JSON, YAML and name formats are meant for scripts and are never shortened.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from rollbook_cli.output.yaml_output import format_yaml
-from rollbook_common.program.tables import shows_headers, use_colors
+from rollbook_common.program.tables import format_table, shows_headers, use_colors
 from rollbook_common.program.terminal_output import escape_json
 
 TABLE: Final = "table"
@@ -75,6 +75,13 @@ def print_result(
             # A script that counts rows must not mistake a message such as "No users found" for one.
             if text := format_text():
                 click.echo(text, color=use_colors(), err=not result and not shows_headers())
+
+
+def print_table(
+    output: str, items: Sequence[object], rows: Sequence[Sequence[str]], *, nothing: str, names: Iterable[str]
+) -> None:
+    """Print a list like `print_result`. Its text is a table, or ``nothing`` if there are no items."""
+    print_result(output, items, lambda: format_table(rows) if items else nothing, names=lambda: names)
 
 
 def print_json(value: object, *, indent: int = 2) -> None:

@@ -19,7 +19,7 @@ from rollbook_cli.connection.api_client import ApiClient, RefusedError, suppress
 from rollbook_cli.connection.conditional_writes import fetch_for_update, require_unchanged, retry_if_changed
 from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles
 from rollbook_cli.output.follow_ups import format_follow_up
-from rollbook_cli.output.formats import output_option, print_result, select_fields
+from rollbook_cli.output.formats import output_option, print_table, select_fields
 from rollbook_cli.services.all_services import change_all_services
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.fetching import fetch_overrides
@@ -39,7 +39,6 @@ from rollbook_cli.services.traffic_warnings import (
 )
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import ExplainedInstance, OverrideListed, OverrideShown
-from rollbook_common.program.tables import format_table
 
 _UNREGISTERED_HINT: Final = (
     "If the instance is not registered, use the key that `rollbook override get` shows."
@@ -176,8 +175,8 @@ async def get_overrides(api: ApiClient, service: str | None, *, absent: bool, ou
     rows = [("NAMESPACE", "GROUP", "SERVICE", "INSTANCE", "REGISTERED", "OVERRIDE", "REASON")]
     for each in found:
         present, values = "yes" if each.present else "no", each.override
-        names = (each.namespace, each.group, each.service, each.key)
-        rows.append((*names, present, format_override(values), values.reason))
+        place = (each.namespace, each.group, each.service, each.key)
+        rows.append((*place, present, format_override(values), values.reason))
     result = [
         select_fields(each, "namespace", "group", "service", "key")
         | {"override": select_fields(each.override, "enabled", "weight", "metadata", "reason")}
@@ -185,12 +184,8 @@ async def get_overrides(api: ApiClient, service: str | None, *, absent: bool, ou
         for each in found
     ]
     table = add_title_column(rows, await fetch_titles(api))
-    print_result(
-        output,
-        result,
-        lambda: format_table(table) if found else "No overrides found",
-        names=lambda: [f"{each.service} {each.key}" for each in found],
-    )
+    names = [f"{each.service} {each.key}" for each in found]
+    print_table(output, result, table, nothing="No overrides found", names=names)
     if service is not None:
         await print_hints(api, service)
 

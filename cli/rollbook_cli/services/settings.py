@@ -19,7 +19,7 @@ from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_if_changed
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.follow_ups import format_follow_up
-from rollbook_cli.output.formats import output_option, print_result
+from rollbook_cli.output.formats import output_option, print_table
 from rollbook_cli.services.metadata_and_check_options import (
     change_check,
     change_metadata,
@@ -32,7 +32,6 @@ from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.unknown_strategy_warning import describe_unknown_strategy
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, is_option_given
 from rollbook_common.api.split_callers import BALANCING_SCOPE
-from rollbook_common.program.tables import format_table
 from rollbook_common.settings.declarations import option_type
 
 
@@ -54,12 +53,8 @@ async def get_settings(api: ApiClient, service: str | None, output: str) -> None
     ]  # fmt: skip
     rows += [_format_settings(each) for each in found]
     nothing = f"No settings found for service {service}" if service else "No service settings found"
-    print_result(
-        output,
-        [msgspec.structs.replace(each, etag="") for each in found],
-        lambda: format_table(rows) if found else nothing,
-        names=lambda: [each.service for each in found],
-    )
+    result = [msgspec.structs.replace(each, etag="") for each in found]
+    print_table(output, result, rows, nothing=nothing, names=[each.service for each in found])
     if service and not found:
         await print_hints(api, service)
         raise click.exceptions.Exit(exit_codes.NOT_FOUND)
