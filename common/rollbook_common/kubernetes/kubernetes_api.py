@@ -8,6 +8,7 @@ import base64
 import hashlib
 import json
 from collections.abc import AsyncIterator, Callable, Mapping
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, Self, TypedDict
 
@@ -174,26 +175,31 @@ class KubeApi:
         authorities = self._open_client.rest_client.ssl_context.get_ca_certs(binary_form=True)
         return hashlib.sha256(b"".join([self.base_url.encode(), *sorted(authorities)])).hexdigest()[:32]
 
-    def service_account_reference(self) -> dict[str, str] | None:
-        """Return an ``ownerReferences`` entry for the token's ServiceAccount, or ``None`` if it has none.
+    def make_owner_references(self) -> list[dict[str, str]]:
+        """Return ``ownerReferences`` that name the token's ServiceAccount, if it has one.
 
-        Kubernetes garbage-collects objects with this reference when the ServiceAccount is deleted.
+        Uninstalling the chart deletes the ServiceAccount, and Kubernetes then deletes the objects it owns.
         """
         token = self._configuration.api_key.get("BearerToken", "")
         try:
             claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1]))
             account = claims["kubernetes.io"]["serviceaccount"]
-            return {
-                "apiVersion": "v1",
-                "kind": "ServiceAccount",
-                "name": account["name"],
-                "uid": account["uid"],
-            }
+            name, uid = account["name"], account["uid"]
         except IndexError, KeyError, TypeError, ValueError:
-            return None
+            return []
+        return [{"apiVersion": "v1", "kind": "ServiceAccount", "name": name, "uid": uid}]
 
     async def get(self, path: str, *, accept: str = _JSON, **params: str) -> Any:
         return await self.request("GET", path, params=params, accept=accept)
+
+    async def find(self, path: str, *, accept: str = _JSON) -> dict[str, Any] | None:
+        """Return an object, or ``None`` if it does not exist."""
+        try:
+            return dict(await self.get(path, accept=accept))
+        except KubeError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            return None
 
     async def list_pages(
         self,

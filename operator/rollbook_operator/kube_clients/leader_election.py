@@ -109,7 +109,7 @@ class LeaderElector:
         failures = 0
         while not self.epoch:
             try:
-                lease = await self._read_lease()
+                lease = await self._kube.find(f"{self._path}/{self._name}")
                 version = lease and lease["metadata"]["resourceVersion"]
                 if version != seen_version:
                     if seen_version is None:
@@ -159,15 +159,6 @@ class LeaderElector:
         duration = float(spec.get("leaseDurationSeconds") or self._duration)
         return spec.get("holderIdentity") in {None, "", self._holder} or unchanged >= duration
 
-    async def _read_lease(self) -> dict[str, Any] | None:
-        try:
-            lease: dict[str, Any] = await self._kube.get(f"{self._path}/{self._name}")
-        except KubeError as error:
-            if error.status != HTTPStatus.NOT_FOUND:
-                raise
-            return None
-        return lease
-
     async def _write_acquired_lease(self, lease: dict[str, Any] | None) -> None:
         spec = dict(_read_spec(lease))
         now = self._format_now()
@@ -179,12 +170,10 @@ class LeaderElector:
             "renewTime": now,
         }
         if lease is None:
-            account = self._kube.service_account_reference()
-            owners = [] if account is None else [account]  # uninstalling the chart then deletes the Lease
             metadata = {
                 "name": self._name,
                 "namespace": self._namespace,
-                "ownerReferences": owners,
+                "ownerReferences": self._kube.make_owner_references(),
                 "annotations": {CLAIM_ANNOTATION: ""},
             }
             self._lease = await self._create_lease({"metadata": metadata, "spec": spec})
@@ -241,7 +230,7 @@ class LeaderElector:
         return True
 
     async def _recheck_holder(self) -> None:
-        lease = await self._read_lease()
+        lease = await self._kube.find(f"{self._path}/{self._name}")
         if lease is None:
             # Someone deleted the Lease. Recreate it with the same epoch, because the registry would reject
             # a lower one.

@@ -2,10 +2,9 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from http import HTTPStatus
 from typing import Any, Final
 
-from rollbook_common.kubernetes.kubernetes_api import ACCEPT_METADATA, KubeApi, KubeError
+from rollbook_common.kubernetes.kubernetes_api import ACCEPT_METADATA, KubeApi
 from rollbook_operator.core.pod_annotations import MANAGED_LABEL
 
 PODS_PATH: Final = "/api/v1/pods"
@@ -34,7 +33,7 @@ class ClusterReader:
 
     async def get_pod(self, namespace: str, name: str) -> dict[str, Any] | None:
         """Fetch the current state of a pod with a quorum read. Return ``None`` if it does not exist."""
-        return await self._get_or_none(f"/api/v1/namespaces/{namespace}/pods/{name}")
+        return await self._kube.find(f"/api/v1/namespaces/{namespace}/pods/{name}")
 
     async def get_metadata(self, path: str) -> Mapping[str, Any]:
         metadata: Mapping[str, Any] = (await self._kube.get(path, accept=ACCEPT_METADATA))["metadata"]
@@ -87,18 +86,9 @@ class ClusterReader:
         """Fetch a node's zone and region, and add them to the cache."""
         async with self._zone_locks.setdefault(node, asyncio.Lock()):
             if node not in self._zones:
-                found = await self._get_or_none(f"{NODES_PATH}/{node}", accept=ACCEPT_METADATA)
+                found = await self._kube.find(f"{NODES_PATH}/{node}", accept=ACCEPT_METADATA)
                 self._zones[node], self._regions[node] = _read_topology(found) if found else ("", "")
         self._zone_locks.pop(node, None)
-
-    async def _get_or_none(self, path: str, **options: str) -> dict[str, Any] | None:
-        try:
-            result: dict[str, Any] = await self._kube.get(path, **options)
-        except KubeError as error:
-            if error.status == HTTPStatus.NOT_FOUND:
-                return None
-            raise
-        return result
 
 
 def _read_topology(node: Mapping[str, Any]) -> tuple[str, str]:

@@ -147,9 +147,4 @@ class SetupJob:
 
     async def _find(self, path: str) -> dict[str, Any]:
         """Return an object, or an empty mapping if it does not exist."""
-        try:
-            return dict(await self._kube.get(path))
-        except KubeError as error:
-            if error.status != HTTPStatus.NOT_FOUND:
-                raise
-            return {}
+        return await self._kube.find(path) or {}

@@ -119,12 +119,7 @@ class CertificateManager:
     async def _read_or_renew_bundle(self) -> CertificateBundle:
         path = f"/api/v1/namespaces/{self._namespace}/secrets"
         while True:
-            try:
-                secret: dict[str, Any] | None = await self._kube.get(f"{path}/{self._secret}")
-            except KubeError as error:
-                if error.status != HTTPStatus.NOT_FOUND:
-                    raise
-                secret = None
+            secret = await self._kube.find(f"{path}/{self._secret}")
             bundle = None if secret is None else CertificateBundle.from_secret(secret.get("data") or {})
             fault = certificate_rules.find_certificate_fault(bundle, name=self._name, now=self._now())
             if secret is not None and bundle is not None and not fault:
@@ -153,7 +148,7 @@ class CertificateManager:
                 "metadata": {
                     "name": self._secret,
                     "namespace": self._namespace,
-                    "ownerReferences": self._owner_references(),
+                    "ownerReferences": self._kube.make_owner_references(),
                 },
                 "type": "kubernetes.io/tls",
                 "data": bundle.to_secret(),
@@ -164,14 +159,9 @@ class CertificateManager:
             body = {**secret, "data": {**(secret.get("data") or {}), **bundle.to_secret()}}
             await self._kube.request("PUT", f"{path}/{self._secret}", body=body)
 
-    def _owner_references(self) -> list[dict[str, str]]:
-        """Make the chart's ServiceAccount the owner, so that uninstalling the chart deletes the Secret."""
-        account = self._kube.service_account_reference()
-        return [] if account is None else [account]
-
     async def _set_secret_owner(self, path: str, secret: dict[str, Any]) -> None:
         """Add an owner reference to an existing Secret that has none. This is attempted only once."""
-        owners = self._owner_references()
+        owners = self._kube.make_owner_references()
         if self._owner_set or not owners or secret["metadata"].get("ownerReferences"):
             return
         self._owner_set = True
