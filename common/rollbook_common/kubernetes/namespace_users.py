@@ -116,10 +116,9 @@ def name_users(users: list[NamespaceUser]) -> str:
     return f"{names}, and {len(users) - MAX_NAMED_USERS} more" if len(users) > MAX_NAMED_USERS else names
 
 
-def has_anonymous_writers(registry_arguments: Collection[str]) -> bool:
+def has_anonymous_writers(*, has_bridge: bool, requires_logins: bool) -> bool:
     """Return whether anonymous clients or a bridge can register instances, which rules can lock out."""
-    has_bridge = any(argument.startswith("--bridge-account=") for argument in registry_arguments)
-    return has_bridge or "--nacos-auth=true" not in registry_arguments
+    return has_bridge or not requires_logins
 
 
 def warn_of_shared_default(rules: Collection[str]) -> str:

@@ -131,9 +131,9 @@ async def _check_namespace_rules(kube: KubeApi, registry: dict[str, Any]) -> lis
     displaced = find_displaced(
         await list_namespace_users(kube, NO_NAMESPACE_RULES), NO_NAMESPACE_RULES, wanted
     )
-    rules = keep_in_place(
-        displaced, NO_NAMESPACE_RULES, wanted, keeps_public_open=has_anonymous_writers(arguments)
-    )
+    has_bridge = any(argument.startswith("--bridge-account=") for argument in arguments)
+    is_open = has_anonymous_writers(has_bridge=has_bridge, requires_logins="--nacos-auth=true" in arguments)
+    rules = keep_in_place(displaced, NO_NAMESPACE_RULES, wanted, keeps_public_open=is_open)
     return [
         (
             "open",

@@ -7,6 +7,7 @@ from rollbook_common.api.encryption import NO_KEY, clean_key_line
 from rollbook_common.files.text_encoding import decode_text
 from rollbook_common.kubernetes.namespace_users import (
     find_displaced,
+    has_anonymous_writers,
     keep_in_place,
     name_users,
     warn_of_shared_default,
@@ -112,7 +113,8 @@ def check_encryption(plan: Plan, cluster: Cluster, recorded: Values) -> Iterator
 
 
 def _has_anonymous_writers(values: Values) -> bool:
-    return bool(values.guarded["bridge.enabled"] or not values.guarded["registry.nacos.auth"])
+    has_bridge, requires_logins = values.guarded["bridge.enabled"], values.guarded["registry.nacos.auth"]
+    return has_anonymous_writers(has_bridge=has_bridge, requires_logins=requires_logins)
 
 
 def _check_namespace_rules(plan: Plan, cluster: Cluster, recorded: Values) -> Iterator[Obstacle]:
