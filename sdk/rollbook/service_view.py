@@ -103,9 +103,7 @@ class ServiceView:
     def apply_snapshot(self, frame: Snapshot) -> InstanceChanges:
         before = {i.key: i for i in self.instances}
         self._registry_instances = {i.key: i for i in frame.instances}
-        self._digest_value = 0
-        for instance in frame.instances:
-            self._digest_value ^= compute_instance_digest(instance)
+        self._digest_value = compute_list_digest(frame.instances)
         self._retained_instances = {}
         if not frame.settled:
             self._retained_instances = {

@@ -31,6 +31,7 @@ from rollbook_common.nacos.messages import GrpcInstance
 from rollbook_common.nacos_client.copy_marks import is_marked_export, mark_export
 from rollbook_common.nacos_client.instance_catalog import list_all_instances
 from rollbook_common.nacos_client.listings import RemoteServer
+from rollbook_common.program.waiting import wait_for_event
 lazy from rollbook_common.nacos_client.grpc_requests import RemoteConnection
 
 log = structlog.get_logger("rollbook.bridge")
@@ -135,9 +136,7 @@ class EditExpiry:
             return
         try:
             while True:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(PUSH_DELAY):
-                        await self._wake.wait()
+                await wait_for_event(self._wake, PUSH_DELAY)
                 self._wake.clear()
                 if not await self._restart_due_timers():
                     await asyncio.sleep(RETRY_DELAY)

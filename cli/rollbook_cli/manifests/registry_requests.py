@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
-from rollbook.model.config_responses import ConfigInfo
+from rollbook.model.config_responses import ConfigInfo, GrayVersions
 from rollbook.model.configs import (
     ENCRYPTED_DATA_KEY_HEADER,
     compute_md5,
@@ -72,17 +72,6 @@ class StoredRecord(NamedTuple):
     instance_id: str = ""
     md5: str = ""
     etag: str = ""
-
-
-class _GrayRule(msgspec.Struct):
-    gray: str
-    ips: list[str]
-    tag: str
-    clients: list[str] = []
-
-
-class _GrayRules(msgspec.Struct):
-    gray: list[_GrayRule]
 
 
 async def map_in_parallel[T, R](
@@ -319,7 +308,7 @@ async def _fetch_gray_releases_of(api: ApiClient, config: str) -> list[StoredRec
     namespace, group, data_id = config.split("/", 2)
     path, scope = f"{config_url_path(data_id)}/gray", {"namespace": namespace, "group": group}
     found = []
-    for rule in (await api.get(path, _GrayRules, scope)).gray:
+    for rule in (await api.get(path, GrayVersions, scope)).gray:
         response = await api.fetch_text(f"{path}/{rule.gray}", scope)
         record = GrayRelease(
             namespace=namespace,

@@ -13,12 +13,12 @@ import dataclasses
 import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import structlog
 
-from rollbook import events
+from rollbook import Client, events
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, check_local_entry
 from rollbook.protocol import GonePod, PodHealth
@@ -66,16 +66,6 @@ NOT_EVALUATED: Final = ""
 
 TERMINAL_CODES: Final = frozenset({"pod_terminating", "pod_gone"})
 """Error codes that mean the pod shut down while its entry was in flight. They need no warning or retry."""
-
-
-class RegistryWriter(Protocol):
-    """The subset of :class:`rollbook.Client` that the controller uses."""
-
-    def put(self, *entries: Entry) -> None: ...
-    def remove(self, *refs: EntryRef) -> None: ...
-    def close_pods(self, *uids: str) -> None: ...
-    def fence_pods(self, *pods: GonePod) -> None: ...
-    def report_pod_health(self, pods: Mapping[str, PodHealth | None]) -> None: ...
 
 
 class QueuedItem[K, V](NamedTuple):
@@ -182,7 +172,7 @@ class PodController:
 
     def __init__(
         self,
-        registry: RegistryWriter,
+        registry: Client,
         cluster: ClusterReader,
         event_recorder: EventRecorder,
         gates: ReadinessGates,

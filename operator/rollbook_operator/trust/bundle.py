@@ -10,7 +10,6 @@ restarts serves the new certificate immediately.
 """
 
 import asyncio
-import contextlib
 import ssl
 import time
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from rollbook.net.tls_context import make_verifying_context
 from rollbook_common.kubernetes import trusted_cas
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_common.net import tls
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.kube_clients.object_watch import ObjectWatch
 from rollbook_operator.metrics import OperatorMetrics
@@ -96,9 +96,8 @@ class TrustedCas(ObjectWatch):
         while True:
             self._secret_changed.clear()
             is_final = await self._update_bundle(self._secret_cas, self._secret_chain)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL if is_final else CHECK_INTERVAL_DURING_CHANGE):
-                    await self._secret_changed.wait()
+            interval = CHECK_INTERVAL if is_final else CHECK_INTERVAL_DURING_CHANGE
+            await wait_for_event(self._secret_changed, interval)
 
     async def _update_bundle(self, cas: list[str], chain: list[str]) -> bool:
         """Store and deliver the bundle. Return whether it is stored and contains no previous CAs."""

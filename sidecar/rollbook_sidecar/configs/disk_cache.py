@@ -67,20 +67,7 @@ _decode_body = msgspec.msgpack.Decoder(ConfigCopy).decode
 
 
 def encode_copy(ref: ConfigRef, version: ConfigVersion) -> bytes:
-    (namespace, group, data_id), tag = ref
-    copy = ConfigCopy(
-        namespace=namespace,
-        group=group,
-        data_id=data_id,
-        tag=tag,
-        text=version.text,
-        md5=version.md5,
-        version=version.version,
-        format=version.format,
-        encrypted_data_key=version.encrypted_data_key,
-        gray=version.gray,
-        changed_at=version.changed_at,
-    )
+    copy = ConfigCopy(**ref.key._asdict(), tag=ref.tag, **msgspec.structs.asdict(version))
     return ENVELOPE.wrap(_encode_body(copy))
 
 
@@ -95,15 +82,7 @@ def decode_copy(data: bytes) -> tuple[ConfigRef, ConfigVersion]:
     except msgspec.MsgspecError, UnicodeDecodeError:
         detail = "the checksum is valid, but the content cannot be decoded"
         raise UnusableFileError(FileFault.DAMAGED, detail) from None
-    return copy.ref, ConfigVersion(
-        text=copy.text,
-        md5=copy.md5,
-        version=copy.version,
-        format=copy.format,
-        encrypted_data_key=copy.encrypted_data_key,
-        gray=copy.gray,
-        changed_at=copy.changed_at,
-    )
+    return copy.ref, msgspec.convert(copy, ConfigVersion, from_attributes=True)
 
 
 def _count_bytes(version: ConfigVersion | None) -> int:
