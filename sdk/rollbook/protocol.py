@@ -25,6 +25,7 @@ Sessions use WebSocket because it needs only one connection, works through proxi
 in every language. Pings are ordinary messages rather than control frames, so that any client can send them.
 """
 
+from collections.abc import Callable
 from typing import Any, Final, Literal
 
 import msgspec
@@ -691,28 +692,20 @@ class FrameCodec:
             raise ValueError(f"invalid subprotocol {subprotocol!r}: must be one of {', '.join(SUBPROTOCOLS)}")
         self.subprotocol = subprotocol
         self.is_binary = subprotocol == MSGPACK_SUBPROTOCOL
-        module = msgspec.msgpack if self.is_binary else msgspec.json
-        self.encode_frame = module.Encoder().encode
-        self._client_frame_decoder: msgspec.msgpack.Decoder[ClientFrame] | msgspec.json.Decoder[ClientFrame]
-        self._registry_frame_decoder: (
-            msgspec.msgpack.Decoder[RegistryFrame] | msgspec.json.Decoder[RegistryFrame]
-        )
-        if self.is_binary:
-            self._client_frame_decoder = msgspec.msgpack.Decoder(ClientFrame)
-            self._registry_frame_decoder = msgspec.msgpack.Decoder(RegistryFrame)
-        else:
-            self._client_frame_decoder = msgspec.json.Decoder(ClientFrame)
-            self._registry_frame_decoder = msgspec.json.Decoder(RegistryFrame)
+        module: Any = msgspec.msgpack if self.is_binary else msgspec.json
+        self.encode_frame: Callable[[object], bytes] = module.Encoder().encode
+        self._decode_client: Callable[[bytes | str], ClientFrame] = module.Decoder(ClientFrame).decode
+        self._decode_registry: Callable[[bytes | str], RegistryFrame] = module.Decoder(RegistryFrame).decode
 
     def decode_client_frame(self, data: bytes | str) -> ClientFrame:
         try:
-            return self._client_frame_decoder.decode(data)  # type: ignore[arg-type]
+            return self._decode_client(data)
         except (msgspec.DecodeError, UnicodeDecodeError, TypeError, RecursionError) as error:
             raise self._bad_frame_problem(error) from None
 
     def decode_registry_frame(self, data: bytes | str) -> RegistryFrame:
         try:
-            return self._registry_frame_decoder.decode(data)  # type: ignore[arg-type]
+            return self._decode_registry(data)
         except (msgspec.DecodeError, UnicodeDecodeError, TypeError, RecursionError) as error:
             raise self._bad_frame_problem(error) from None
 

@@ -168,7 +168,7 @@ class SidecarSettings(SidecarTuning):
     instance_id: str = setting(
         "{service}:{port}:{host}",
         "Template for the human-readable instance ID. It can contain the placeholders "
-        + ", ".join(f"{{{name}}}" for name in settings_formats.ID_TEMPLATE_PLACEHOLDERS)
+        + ", ".join(f"{{{name}}}" for name in identifiers.ID_TEMPLATE_PLACEHOLDERS)
         + ".",
     )
     ip: str = setting(
@@ -363,7 +363,7 @@ class SidecarSettings(SidecarTuning):
     @property
     def subscribed_services(self) -> list[ServiceKey]:
         return [
-            settings_formats.parse_service(item, "--subscribe", self.namespace) for item in self.subscribe
+            identifiers.parse_service_name(item, "--subscribe", self.namespace) for item in self.subscribe
         ]
 
     @property
@@ -523,7 +523,7 @@ class SidecarSettings(SidecarTuning):
         self._check_address_options()
         settings_formats.parse_metadata(self.metadata)
         settings_formats.parse_health_check(self.health_check)
-        settings_formats.check_instance_id_template(self.instance_id)
+        identifiers.check_id_template(self.instance_id, "--instance-id")
         for flag, value in (
             ("--heartbeat-interval", self.heartbeat_interval),
             ("--unhealthy-after", self.unhealthy_after),

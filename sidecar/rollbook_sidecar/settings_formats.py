@@ -10,7 +10,6 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from rollbook.errors import bad_value
-from rollbook.model import identifiers
 from rollbook.model.identifiers import MAX_PORT
 lazy from rollbook_common.kubernetes.extra_services import ExtraService, decode_extra_services
 
@@ -23,9 +22,6 @@ _PORTS_FORMAT: Final = (
 _METADATA_FORMAT: Final = (
     'a JSON object of strings such as {"version": "2"}, or a list such as version=2,zone=a'
 )
-
-ID_TEMPLATE_PLACEHOLDERS: Final = identifiers.ID_TEMPLATE_PLACEHOLDERS
-parse_service: Final = identifiers.parse_service_name
 
 
 class NamedPort(NamedTuple):
@@ -106,14 +102,9 @@ def parse_health_check(text: str, field: str = "--health-check") -> HealthCheckO
     raise bad_value(field, text, "tcp, none, or http:/path with no spaces in the path")
 
 
-def check_instance_id_template(text: str, field: str = "--instance-id") -> str:
-    return identifiers.check_id_template(text, field)
-
-
-def parse_network(
-    text: str, field: str = "--preferred-networks"
-) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
     try:
         return ipaddress.ip_network(text, strict=False)
     except ValueError:
-        raise bad_value(field, text, "a network such as 192.168.1.0/24 or fd00::/8") from None
+        accepted = "a network such as 192.168.1.0/24 or fd00::/8"
+        raise bad_value("--preferred-networks", text, accepted) from None

@@ -18,7 +18,7 @@ from tests.support.timeouts import LONG_TIMEOUT, TIMEOUT
 
 from rollbook.client import Client
 from rollbook.errors import Problem
-from rollbook_common.kubernetes.kubernetes_api import JSON_PATCH, STRATEGIC_MERGE_PATCH, KubeApi, KubeError
+from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeApi, KubeError
 from rollbook_operator.core.resource_kinds import API_GROUP, API_PATH, API_VERSION, ResourceKind
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import PrivilegedAccounts
@@ -31,6 +31,7 @@ from scenes.release import CHART, leftover_objects
 pytestmark = pytest.mark.thorough
 
 CONFIGURATION = "templates/webhook-mutatingwebhookconfiguration.yaml"
+JSON_PATCH = "application/json-patch+json"
 ANNOTATIONS = {"rollbook.io/register": "true", "rollbook.io/service": "orders", "rollbook.io/port": "8080"}
 
 

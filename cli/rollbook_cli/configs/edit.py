@@ -6,7 +6,6 @@ import shutil
 import signal
 import tempfile
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Self
 
 import click
@@ -55,10 +54,8 @@ class EditedFile:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        if error is not None and self.read_text() != self._original:
+    def __exit__(self, error_type: object, *_: object) -> None:
+        if error_type is not None and self.read_text() != self._original:
             click.echo(f"Your edits have been saved to {self.path}", err=True)
         else:
             shutil.rmtree(self.path.parent, ignore_errors=True)

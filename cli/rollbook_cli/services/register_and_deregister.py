@@ -5,7 +5,7 @@ keeps running as the publisher of an ephemeral instance; see :mod:`.register_and
 """
 
 import sys
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 
@@ -34,22 +34,15 @@ from rollbook_common.settings.declarations import option_type
 lazy from rollbook_cli.services.register_and_run_app import run_instance
 
 
-class Address(NamedTuple):
-    """A parsed ADDRESS argument. It can name an instance cluster after the port, as an instance key does."""
-
-    ip: str
-    port: int
-    cluster: str
-
-
-def parse_address(text: str) -> Address:
+def parse_address(text: str) -> tuple[str, int, str]:
+    """Return the host, port and instance cluster. The cluster can follow the port, as in an instance key."""
     try:
         ip, port, cluster, owner = parse_instance_key(text)
     except Problem:
         owner = "?"
     if owner:
         raise click.UsageError(f"invalid address {text!r}: must be HOST:PORT, such as 10.0.0.7:5432")
-    return Address(ip, port, cluster)
+    return ip, port, cluster
 
 
 @api_command("register", writes=True, needs_server=False)

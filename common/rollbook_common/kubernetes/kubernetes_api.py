@@ -41,7 +41,6 @@ WATCH_READ_TIMEOUT: Final = 75.0
 
 STRATEGIC_MERGE_PATCH: Final = "application/strategic-merge-patch+json"
 MERGE_PATCH: Final = "application/merge-patch+json"
-JSON_PATCH: Final = "application/json-patch+json"
 APPLY_PATCH: Final = "application/apply-patch+yaml"  # JSON bodies are accepted, because JSON is valid YAML
 
 _JSON: Final = "application/json"
@@ -120,10 +119,7 @@ class KubeApi:
     @classmethod
     def from_kubeconfig(cls, path: Path, *, user_agent: str = "rollbook") -> Self:
         """Create a client for the current context of one or more kubeconfig files."""
-        configuration = Configuration()
-        # Many cluster CA certificates lack extensions that Python 3.13 requires in strict mode.
-        configuration.disable_strict_ssl_verification = True
-        return cls(configuration, kubeconfig=read_kubeconfig(str(path)), user_agent=user_agent)
+        return cls(Configuration(), kubeconfig=read_kubeconfig(str(path)), user_agent=user_agent)
 
     @classmethod
     async def check_kubeconfig(cls, path: Path) -> None:
@@ -280,13 +276,13 @@ class KubeApi:
             return json.loads(await response.read())
 
     async def watch(
-        self, path: str, *, metadata_only: bool = False, timeout: int = 3600, **params: str
+        self, path: str, *, metadata_only: bool = False, **params: str
     ) -> AsyncIterator[dict[str, Any]]:
         """Yield events until the server closes the watch, which takes at most ``WATCH_TIMEOUT`` seconds.
 
         A ``KubeError`` with status 410 means that the resource version is too old and the caller must relist.
         """
-        seconds = str(min(timeout, WATCH_TIMEOUT))
+        seconds = str(WATCH_TIMEOUT)
         async with await self._send_request(
             "GET",
             path,

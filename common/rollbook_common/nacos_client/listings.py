@@ -120,7 +120,7 @@ class RemoteServer:
 
     def __init__(self, settings: RemoteSettings) -> None:
         self.warnings: dict[str, str] = {}
-        self._api = RemoteHttpApi(settings)
+        self.api = RemoteHttpApi(settings)
         # gRPC needs its own TLS context, because it negotiates a different protocol.
         tls = make_tls_context_factory(str(settings.remote_ca_file or ""), "--remote-ca-file")
         self._tls = tls or functools.cache(make_verifying_context)
@@ -131,10 +131,6 @@ class RemoteServer:
         self._missing_paths: set[str] = set()
         self._groups = {DEFAULT_GROUP, *(g for g, _ in settings.service_patterns if WILDCARD not in g)}
 
-    @property
-    def api(self) -> RemoteHttpApi:
-        return self._api
-
     async def __aenter__(self) -> Self:
         return self
 
@@ -142,7 +138,7 @@ class RemoteServer:
         for connection in list(self._connections):
             await connection.aclose()
             connection.channel.abort()
-        await self._api.close()
+        await self.api.close()
 
     async def connect(
         self,
@@ -162,7 +158,7 @@ class RemoteServer:
                     loop = asyncio.get_running_loop()
                     await loop.create_connection(lambda: channel, address.host, address.grpc_port, ssl=tls)
                     connection = RemoteConnection(
-                        channel, self._api, on_service=on_service, on_config=on_config
+                        channel, self.api, on_service=on_service, on_config=on_config
                     )
                     try:
                         await connection.set_up(module)
@@ -178,15 +174,15 @@ class RemoteServer:
             self._last_connected[module] = address
             return connection
 
-        await self._api.get_token()
+        await self.api.get_token()
         if module in self._last_connected:
-            self._api.demote_address(self._last_connected.pop(module))  # it failed or is shutting down
-        return await self._api.try_addresses(attempt)
+            self.api.demote_address(self._last_connected.pop(module))  # it failed or is shutting down
+        return await self.api.try_addresses(attempt)
 
     async def list_namespaces(self) -> dict[str, RemoteNamespace]:
         """Return the namespaces that have been created, by ID."""
         paths = "/v1/console/namespaces", "/v3/admin/core/namespace/list"
-        found = await read(self._api, list[RemoteNamespace], {path: {} for path in paths})
+        found = await read(self.api, list[RemoteNamespace], {path: {} for path in paths})
         return {each.namespace or DEFAULT_NAMESPACE: each for each in found}
 
     async def search_all_configs(self) -> FoundConfigs:
@@ -263,7 +259,7 @@ class RemoteServer:
             ("/v1/cs/configs", {"show": "all", "tenant": to_tenant(namespace), "group": group}),
             ("/v3/admin/cs/config", {"namespaceId": namespace, "groupName": group}),
         ):
-            body = (await self._api.get(path, {**query, "dataId": data_id})).body
+            body = (await self.api.get(path, {**query, "dataId": data_id})).body
             with contextlib.suppress(msgspec.DecodeError, UnicodeError):
                 item = msgspec.json.decode(body, type=_Details)
                 if (item := item.data or item).data_id == data_id:
@@ -295,10 +291,10 @@ class RemoteServer:
             self._missing_paths.add(endpoint.path)
         paths = " or ".join(endpoint.path for endpoint in endpoints)
         detail = f"cannot list the {subject}: the server returned no list for {paths}"
-        raise Problem("registry_unreachable", f"{detail}; {self._api.address_advice}")
+        raise Problem("registry_unreachable", f"{detail}; {self.api.address_advice}")
 
     async def _read_page(self, endpoint: _Endpoint, paging: dict[str, int]) -> tuple[int, _Items]:
-        response = await self._api.get(endpoint.path, {**endpoint.query, **paging})
+        response = await self.api.get(endpoint.path, {**endpoint.query, **paging})
         if response.status in UNSUPPORTED_STATUSES or (page := _parse_page(response.body)) is None:
             raise _NotAListError
         return page

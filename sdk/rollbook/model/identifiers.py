@@ -21,8 +21,6 @@ from rollbook.phrases import Phrase
 LeaseId = NewType("LeaseId", str)
 """Identifies a client's lease. Each process generates a random ID."""
 
-OwnerUid = NewType("OwnerUid", str)
-"""The UID of the pod that an instance belongs to, or an empty string if it has no pod."""
 
 InstanceKey = NewType("InstanceKey", str)
 """Identifies an instance within its service as ``ip:port:cluster``, followed by ``:owner`` for a pod."""

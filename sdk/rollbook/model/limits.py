@@ -42,7 +42,6 @@ MAX_CONFIG_BYTES: Final = 1024 * 1024
 """Maximum size of a configuration's content, encoded as UTF-8."""
 
 MAX_SELECTOR_LENGTH: Final = selector.MAX_SELECTOR_LENGTH
-MAX_SELECTOR_TERMS: Final = selector.MAX_SELECTOR_TERMS
 
 CONTENT_LIMIT: Final = f"a configuration's content must be at most {MAX_CONFIG_BYTES} bytes"
 ACCEPTED_METADATA: Final = f"at most {MAX_METADATA_PAIRS} pairs and {MAX_METADATA_BYTES} bytes in total"

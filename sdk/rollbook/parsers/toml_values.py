@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from rollbook.parsers.findings import (
-    FALSE_SPACE,
     MAX_NUMBER_LENGTH,
     ContentError,
     describe_duplicate,
@@ -35,7 +34,6 @@ _TOKEN: Final = re.compile(
     r"(?P<equals>[ \t]*+=)?"
 )
 """Matches a comment, a multiline string, a bracket, or a word, which is a dotted key or a scalar."""
-"""The language that ``tomllib`` reads, as named in syntax errors."""
 _ERROR_POSITION: Final = re.compile(r"\(at line (\d+), column (\d+)\)$")
 
 
@@ -97,8 +95,6 @@ def _convert_error(text: str, message: str) -> ContentError:
         offset += int(found[2]) - 1 - len(text.split("\n", int(found[1]) - 1)[-1])
     if message.startswith(("Cannot ", "Duplicate ")) and (key := _find_last_key(text, offset)):
         return make_syntax_error(text, key.start(), "TOML", describe_duplicate(key["word"].strip("\"'")))
-    if FALSE_SPACE.match(text, offset):
-        return make_syntax_error(text, offset, "TOML")
     return make_syntax_error(text, offset, "TOML")
 
 

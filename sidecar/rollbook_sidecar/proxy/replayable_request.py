@@ -29,25 +29,21 @@ _WEBSOCKET_HEADERS: Final = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
 
 
 class ReplayableBody:
-    __slots__ = ("_chunked", "_content", "_sent_bytes", "complete", "replayable")
+    __slots__ = ("_chunked", "_content", "complete", "replayable", "sent_bytes")
 
     def __init__(self, content: StreamReader, *, chunked: bool) -> None:
         self._content = content
         self._chunked = chunked
-        self._sent_bytes = b""
+        self.sent_bytes = b""
         self.replayable = True
         self.complete = False
         if content.is_eof():
-            self._sent_bytes = headers.frame_whole_body(content.read_nowait(-1), chunked=chunked)
+            self.sent_bytes = headers.frame_whole_body(content.read_nowait(-1), chunked=chunked)
             self.complete = True
 
     @property
     def read_error(self) -> BaseException | None:
         return self._content.exception()
-
-    @property
-    def sent_bytes(self) -> bytes:
-        return self._sent_bytes
 
     async def send_remaining(self, connection: UpstreamConnection) -> None:
         while not self.complete:
@@ -55,10 +51,10 @@ class ReplayableBody:
             part = headers.frame_body_part(data, chunked=self._chunked)
             self.complete = not data
             if self.replayable:
-                self._sent_bytes += part
-                if len(self._sent_bytes) > MAX_REPLAY_BYTES:
+                self.sent_bytes += part
+                if len(self.sent_bytes) > MAX_REPLAY_BYTES:
                     self.replayable = False
-                    self._sent_bytes = b""
+                    self.sent_bytes = b""
             await connection.send_request_data(part)
 
 

@@ -125,8 +125,8 @@ def test_length_and_terms_are_limited():
     with pytest.raises(Problem, match="at most 1024") as refused:
         selector.parse_selector("a" * (limits.MAX_SELECTOR_LENGTH + 1))
     assert refused.value.field == "selector"
-    terms = ",".join(f"k{n}" for n in range(limits.MAX_SELECTOR_TERMS))
-    assert len(selector.parse_selector(terms).terms) == limits.MAX_SELECTOR_TERMS
+    terms = ",".join(f"k{n}" for n in range(selector.MAX_SELECTOR_TERMS))
+    assert len(selector.parse_selector(terms).terms) == selector.MAX_SELECTOR_TERMS
     with pytest.raises(Problem, match="more than 32 terms"):
         selector.parse_selector(terms + ",k32")
 

@@ -1,7 +1,7 @@
 import pytest
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import ServiceKey, is_loopback_host
+from rollbook.model.identifiers import ServiceKey, check_id_template, is_loopback_host, parse_service_name
 from rollbook_sidecar import settings_formats
 
 
@@ -103,7 +103,7 @@ def test_invalid_health_checks_are_rejected(text):
     "text", ["{service}:{port}", "{pod}-{node}-{host}.{namespace}", "plain", "{{service}}"]
 )
 def test_valid_instance_id_templates(text):
-    assert settings_formats.check_instance_id_template(text) == text
+    assert check_id_template(text, "--instance-id") == text
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_valid_instance_id_templates(text):
 )
 def test_invalid_templates_are_rejected_with_the_placeholders(text):
     with pytest.raises(Problem) as refused:
-        settings_formats.check_instance_id_template(text)
+        check_id_template(text, "--instance-id")
     assert refused.value.field == "--instance-id"
     assert "{service}" in refused.value.accepted
 
@@ -128,7 +128,7 @@ def test_invalid_templates_are_rejected_with_the_placeholders(text):
     ],
 )
 def test_valid_service_names(text, expected):
-    assert settings_formats.parse_service(text, "--subscribe", "home") == expected
+    assert parse_service_name(text, "--subscribe", "home") == expected
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def test_valid_service_names(text, expected):
 )
 def test_invalid_service_names_are_rejected(text):
     with pytest.raises(Problem) as refused:
-        settings_formats.parse_service(text, "--subscribe", "home")
+        parse_service_name(text, "--subscribe", "home")
     assert refused.value.field.startswith("--subscribe")
 
 

@@ -15,9 +15,8 @@ from urllib.parse import unquote
 
 from rollbook.caches import bounded_cache
 from rollbook.errors import Problem, bad_value
-from rollbook.model.identifiers import ServiceKey
+from rollbook.model.identifiers import ServiceKey, parse_service_name
 from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
-from rollbook_sidecar import settings_formats
 from rollbook_sidecar.discovery.service_hosts import parse_service_host
 
 SERVICE_HOST_FORMAT: Final = (
@@ -85,7 +84,7 @@ def parse_request_target(method: str, raw_target: str, default_namespace: str) -
 
 @bounded_cache(maxsize=1024)
 def _parse_path_service(text: str, default_namespace: str) -> ServiceKey:
-    return settings_formats.parse_service(unquote(text), "service", default_namespace)
+    return parse_service_name(unquote(text), "service", default_namespace)
 
 
 @bounded_cache(maxsize=1024)

@@ -15,8 +15,8 @@ from tests.support.registry.catalog import an_entry
 from yarl import URL
 
 from rollbook.model import identifiers
+from rollbook.model.identifiers import parse_service_name
 from rollbook_cli.commands import main
-from rollbook_sidecar import settings_formats
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.proxy.core import request_target
 from rollbook_sidecar.settings import SidecarSettings
@@ -123,7 +123,7 @@ async def test_sdk_and_sidecar_accept_unusual_names(registry):
             assert status == 200, name
             report = {"key": picked["key"], "seconds": 0.1}
             assert (await send_request(http, "POST", f"{service}/report", body=report))[0] == 204, name
-            assert settings_formats.parse_service(f"shop/a@@{name}", "", "public") == ("shop", "a", name)
+            assert parse_service_name(f"shop/a@@{name}", "", "public") == ("shop", "a", name)
             assert (
                 request_target.parse_request_target(
                     "GET", f"/proxy/{quote(name, safe='')}/x", "public"
