@@ -403,8 +403,6 @@ class OperatorApp:
                 log.error("session_refused", code=problem.code, detail=problem.detail)
             case events.Rebooted(boot):
                 log.info("registry_restarted", boot=boot)
-            case _:
-                pass
 
 
 def create_token_reader(path: Path | None) -> Callable[[], str | None]:

@@ -210,8 +210,6 @@ class LocalSide:
                 if refusal and self._limits.learn_from(refusal):
                     self._listings_due[pattern.namespace], refusal = 0, None
                 self._pattern_errors[pattern] = refusal.detail if refusal else ""
-            case _:
-                pass
 
 
 def find_invalid_value(key: ServiceKey, instance: Instance) -> str:

@@ -233,8 +233,6 @@ class ResourceController:
                 if self._outage.since is None:
                     self._outage.since = time.monotonic()
                     self._changed.set()
-            case _:
-                pass
 
     def handle_claim_problem(self, problem: Problem) -> None:
         """Record why the operator has not started its session yet."""

@@ -289,8 +289,6 @@ class PodController:
             case events.Answered(_, None, problem) if problem is not None:
                 if problem.code != "registry_unreachable":
                     log.error("request_refused", code=problem.code, detail=problem.detail)
-            case _:
-                pass
 
     # --- output ----------------------------------------------------------------------------------------
 

@@ -167,8 +167,6 @@ class NacosPodReporter:
             case events.Rejected(ref, problem) if is_pod_report(ref):
                 note = f"the registry rejected the report of the pod's state: {problem.detail}"
                 self._warn(get_reported_pod(ref), REGISTRATION_REFUSED, note)
-            case _:
-                pass
 
     async def expire_reports_and_open_gates(self) -> None:
         async with asyncio.TaskGroup() as tasks:

@@ -104,7 +104,5 @@ class ConfigTable:
                 if not shared.is_refused and (is_temporary(problem) or not is_raised):
                     log.warning("not receiving updates for configuration %s: %s", config, problem.detail)
                 self._schedule_retry()
-            case _:
-                pass
         shared.is_refused = shared.view.problem is not None
         shared.notify_waiters()

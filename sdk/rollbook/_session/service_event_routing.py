@@ -98,8 +98,6 @@ class SubscriptionTable:
                 self._notify_matching_patterns(service)
             case events.PatternAnswered(pattern, refusal) if pattern in self.patterns:
                 self.patterns[pattern].state.record_answer(refusal)
-            case _:
-                pass
 
     def _find_matching_subscriptions(self, pattern: Pattern) -> dict[ServiceKey, Subscription]:
         views = self._session.views

@@ -224,8 +224,6 @@ class ConfigCache:
             case events.Disconnected():
                 for cached in self._configs.values():
                     self._note_last_confirmation(cached)
-            case _:
-                pass
 
     def close(self) -> None:
         """Release all requests that are waiting for a change."""

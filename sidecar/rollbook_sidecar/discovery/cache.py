@@ -238,8 +238,6 @@ class ServiceCache:
                 for cached in self._services.values():
                     if cached.view.confirmed:
                         cached.last_confirmed = self._client.last_heard
-            case _:
-                pass
 
     def refresh_lists(self) -> None:
         for service in self._services:

@@ -109,8 +109,6 @@ class Drain:
             case Connected() if self._disconnected:
                 self._disconnected = False
                 self._reconnected_at = self._clock()
-            case _:
-                pass
 
     def deregister_application(self) -> None:
         # After a registry restart, subscribers keep instances that are merely missing from the list. The

@@ -173,8 +173,6 @@ class Registrar:
             case events.Rebooted(boot):
                 self.state = "registering"
                 log.info("registry_restarted", boot=boot)
-            case _:
-                pass
 
     def _handle_confirmation(self, refs: Iterable[EntryRef]) -> None:
         if self._heartbeat_interval is not None:

@@ -271,8 +271,6 @@ class SessionState:
                 self.registrations.on_deregister_done(refs, frame.id)
             case None:
                 self._outbox.events.append(events.Answered(frame.id, frame, None))
-            case _:
-                pass
         if self.registrations.to_deregister or self._pods.synced_due:
             self._send_pending_changes()
 
