@@ -197,7 +197,6 @@ class RegistryClient(HttpClient):
             await self.write_settings(service, settings, _make_namespace_header(settings.metadata))
 
     async def read_published_configs(self) -> dict[ConfigKey, PublishedConfig]:
-        """List the configurations that were published from ConfigMaps."""
         configs = await self.list_configs({"source": SOURCE_PREFIX})
         if self._verify_claim is not None:
             await self._verify_claim()
@@ -256,7 +255,6 @@ class RegistryClient(HttpClient):
         return None
 
     async def read_rollouts(self) -> dict[ConfigKey, ConfigInfo]:
-        """List the configurations that have an unfinished rollout."""
         page = await self.get("/config-rollouts", ConfigPage)
         return {ConfigKey(c.namespace, c.group, c.data_id): c for c in page.configs}
 

@@ -39,7 +39,6 @@ class Corrections:
     """What one replica tells the others, and has learned from them, about one service on one side.
 
     Args:
-        origin: The origin of the copies.
         delay: Seconds for which the replicas may disagree before one of them corrects or follows the other.
 
     Attributes:

@@ -50,7 +50,6 @@ class RolloutRelease:
     Attributes:
         etag: The ETag of the reviewed proposal that the content came from, if any.
         beta: The release as this rollout last wrote or resumed it, or ``None`` before the first step.
-        version: The number of the regular version.
         may_exist: Whether the release was resumed or a write was attempted, so that it may need stopping.
     """
 

@@ -86,7 +86,6 @@ class ApiClient(HttpClient):
 
     Args:
         address: The server's address, as ``HOST``, ``HOST:PORT`` or a URL.
-        http: The HTTP session to send requests with.
         token: A token or ``NAME:PASSWORD``. If it is empty, requests are anonymous.
         server_hostname: The name to verify the server's certificate against. Defaults to the host in
             ``address``.

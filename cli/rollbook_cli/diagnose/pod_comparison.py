@@ -39,12 +39,10 @@ class PodSummary(msgspec.Struct, kw_only=True, frozen=True):
     """The properties of a pod that are relevant to the comparison.
 
     Attributes:
-        requests_registration: whether the pod is annotated for registration.
         state: ``starting`` (no IP address yet), ``ready``, ``not ready``, ``terminating`` or ``finished``.
         place: the expected service and group, plus the Rollbook namespace if it is annotated. The keys are
             field names of ``CatalogInstance``.
         ports: the expected ports, or an empty tuple if the port annotation is invalid.
-        extra_services: the pod's valid additional services.
         rollbook_namespace: the Rollbook namespace that the pod started with.
     """
 

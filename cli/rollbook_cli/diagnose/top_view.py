@@ -106,8 +106,6 @@ class TopState:
         order: the selected sort order, which is a key of :data:`ORDERS`.
         search: the filter, which matches any part of ``NAMESPACE/SERVICE`` and may contain ``*`` wildcards.
             The namespace can be an ID or a title.
-        is_typing: whether key presses currently edit the filter.
-        problem: the error from the last refresh, if it failed.
     """
 
     def __init__(self, address: str) -> None:

@@ -91,8 +91,6 @@ def _read_config_maps(file: str) -> list[_ConfigMap]:
 
 
 class _Wait:
-    """The progress of one ConfigMap."""
-
     def __init__(self, config_map: _ConfigMap) -> None:
         self._source, self._data = config_map.source, config_map.data or {}
         self._annotations = config_map.metadata.annotations or {}

@@ -129,8 +129,6 @@ async def fetch_records(
     """Fetch the records of one kind.
 
     Args:
-        api: a client that is connected to a registry.
-        kind: one of the types in ``schema.KINDS``.
         namespace: the Rollbook namespace to read, or ``None`` for all. This filter does not apply to
             Namespace and Role records.
         identities: the records that the caller needs. This is only a hint, so the result may contain more.

@@ -21,7 +21,6 @@ class NacosClients:
         subscribers: The addresses of each service's subscribers.
         registered: The addresses that clients have registered in each service. Unlike an instance's metadata,
             this cannot be changed by an edit in the Nacos console.
-        versions: The Nacos versions that the nodes report.
     """
 
     def __init__(self, report: Report) -> None:

@@ -53,9 +53,6 @@ def print_result(
     """Print a result in the format selected by ``--output``.
 
     Args:
-        output: The value of ``--output``.
-        result: The object to serialize for JSON and YAML output.
-        format_text: Returns the text for the ``table`` and ``wide`` formats.
         names: Returns the lines for the ``name`` format, which other commands must accept as arguments. If it
             is ``None``, that format is rejected.
     """

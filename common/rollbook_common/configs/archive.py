@@ -499,7 +499,6 @@ def _make_entry(name: str) -> zipfile.ZipInfo:
 
 
 def iter_metadata_file(configs: Iterable[ArchivedConfig]) -> Iterator[bytes]:
-    """Yield the content of ``.metadata.yml``."""
     return (part.encode() for part in iter_metadata_text(map(_describe_config, configs)))
 
 

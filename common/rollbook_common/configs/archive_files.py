@@ -40,8 +40,6 @@ class ArchiveLimits(NamedTuple):
     Attributes:
         files: the maximum number of files, excluding metadata, folders and clutter.
         unpacked_bytes: the maximum total size of those files.
-        directory_bytes: the maximum size of a zip file's central directory.
-        metadata_bytes: the maximum size of the metadata file.
         advice: what to do with an archive that exceeds a limit.
     """
 

@@ -41,7 +41,6 @@ class AtomicFile:
     :meth:`discard_file` at the end, whether or not the commit succeeded.
 
     Args:
-        path: The file to replace.
         sync: Whether the new content must survive a power failure. Caches can save the time that this takes.
     """
 
@@ -140,7 +139,6 @@ class AppendOnlyFile:
     """An append-only file that is created when its first record is written.
 
     Attributes:
-        limit: Maximum file size in bytes.
         broken: Whether a partially written record could not be removed. Further appends are rejected, because
             readers stop at that record.
     """

@@ -29,9 +29,7 @@ class GrpcChannel(asyncio.Protocol):
     """A connection that fails as a whole, because Nacos ties all of a client's state to it.
 
     Attributes:
-        on_push: Called with each message that arrives on the stream.
         closed: Set as soon as no more calls can be made.
-        reason: Why the channel was closed.
     """
 
     def __init__(self, address: RemoteAddress) -> None:

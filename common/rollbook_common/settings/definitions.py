@@ -249,7 +249,6 @@ class OptionGroup(NamedTuple):
     """A titled section of a program's help text.
 
     Attributes:
-        title: The heading of the section.
         common: Space-separated flags that appear in both ``--help`` and ``--help-all``.
         advanced: Space-separated flags, or patterns such as ``--etcd-*``, that appear only in ``--help-all``.
     """

@@ -22,8 +22,6 @@ def format_settings(
     The output can be passed to ``--config``, but it omits secrets.
 
     Args:
-        settings: An instance of the program's settings class.
-        definitions: The definitions of that class's fields.
         describe_source: Returns the source of a field's value, or an empty string for a default value.
     """
     lines = []

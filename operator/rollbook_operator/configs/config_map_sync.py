@@ -98,7 +98,6 @@ class ConfigPublisher:
     """Publishes, updates, and deletes configurations to match their ConfigMaps.
 
     Args:
-        fetch_map: Reads a ConfigMap's current content from the API server.
         admin_namespace: The Kubernetes namespace whose ConfigMaps can transfer any configuration.
         interval: Seconds between full reconciliations, which run even if nothing has changed.
         max_removal_share: Maximum fraction of the published configurations that can be deleted in one

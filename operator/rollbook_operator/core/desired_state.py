@@ -161,9 +161,6 @@ def compute_desired_state(
     """Compute the state that the registry should hold for a pod.
 
     Args:
-        zone: Zone of the pod's node, or empty if it has none.
-        region: Region of the pod's node, or empty if it has none.
-        default_namespace: Rollbook namespace to use if the pod does not specify one.
         selection: The ServiceRegistrations that select the pod. They supply defaults for any annotations that
             the pod lacks.
     """

@@ -39,7 +39,6 @@ METADATA_PREFIX: Final = "metadata.rollbook.io/"
 MANAGED_LABEL: Final = "rollbook.io/managed"
 """Label that the webhook adds to pods that use Rollbook, because watches cannot filter by annotation."""
 NACOS_POD_LABEL: Final = "rollbook.io/nacos-pod"
-"""Label for the pods of Nacos clients."""
 
 NO_SIDECAR: Final = "status.rollbook.io/no-sidecar"
 """Annotation in which the webhook records why it did not inject a sidecar."""
@@ -165,7 +164,6 @@ class PodConfig:
         preferred_networks: Networks in order of preference. The pod registers its address in the first
             network that contains one.
         health_check: ``tcp``, ``http:/path``, or ``none``. If empty, the sidecar's default applies.
-        subscribe: Services that the sidecar subscribes to at startup.
         drain_timeout: How long to wait for subscribers. If ``None``, it is derived from the grace period.
         linger: How long to wait for late requests. If ``None``, it is derived from the grace period.
         readiness_gate: Whether to add the readiness gate. If ``None``, see `needs_default_gate`.
@@ -175,13 +173,10 @@ class PodConfig:
         wait_for_registry: Whether a Nacos application waits for the registry before it starts. If ``None``,
             it waits unless the sidecar may need a regular container, such as a mesh proxy, to connect.
         plain_lists: Whether a Spring application receives instance lists without repeated entries.
-        xds: Whether the sidecar serves xDS to the pod's gRPC clients.
         configs: Configurations to mount as files, in the syntax that the sidecar expects.
-        configs_path: Mount path of the configuration files in the application's containers.
         configs_containers: Containers that mount the files. If empty, all containers mount them, or only the
             main container when reloading uses a signal.
         configs_reload: How to notify the application of changes. If empty, it is not notified.
-        configs_tag: Tag that selects gray releases.
     """
 
     register: bool = False
@@ -324,7 +319,6 @@ class _Format(NamedTuple):
     """Describes how to parse one annotation.
 
     Attributes:
-        field: The ``PodConfig`` field that receives the value.
         accepted: Description of the accepted values, used unless the parser's error provides its own.
     """
 
@@ -406,11 +400,7 @@ def list_webhook_warnings(metadata: Mapping[str, Any]) -> list[str]:
 def parse_annotations(
     pod: Mapping[str, Any], default_namespace: str = DEFAULT_NAMESPACE
 ) -> PodConfig | list[AnnotationProblem]:
-    """Return the pod's parsed annotations, or a list of all problems if any annotation is invalid.
-
-    Args:
-        default_namespace: Rollbook namespace to use if the pod does not specify one.
-    """
+    """Return the pod's parsed annotations, or a list of all problems if any annotation is invalid."""
     annotations: Mapping[str, str] = (pod.get("metadata") or {}).get("annotations") or {}
     values: dict[str, Any] = {"namespace": default_namespace}
     problems = [

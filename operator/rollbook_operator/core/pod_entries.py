@@ -141,7 +141,6 @@ def create_entries(
     """Create one entry for each port.
 
     Args:
-        cluster: Instance cluster to use if the annotations do not specify one.
         probed: Returns whether a port has a readiness probe.
 
     Raises:

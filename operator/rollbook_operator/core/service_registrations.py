@@ -141,7 +141,6 @@ def count_pods(pods: Iterable[tuple[SelectedPod, str]]) -> dict[ResourceName, Re
 
 
 def annotations_from_registration(resource: CustomResource) -> dict[str, str]:
-    """Convert a ServiceRegistration to the equivalent pod annotations."""
     spec = resource["spec"]
     values = {
         **{annotation: spec.get(field) for annotation, field in pod_annotations.SPEC_FIELDS.items()},

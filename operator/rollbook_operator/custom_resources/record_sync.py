@@ -184,11 +184,7 @@ class RecordSet[K, V]:
 
 
 class RecordReconciler:
-    """Reconciles the registry's records with the custom resources.
-
-    Attributes:
-        last_error: the error that interrupted the last round, or ``None`` if the round succeeded.
-    """
+    """Reconciles the registry's records with the custom resources."""
 
     def __init__(
         self, registry_client: RegistryClient, namespace_rules: NamespaceRules = NO_NAMESPACE_RULES

@@ -20,9 +20,6 @@ class SavedSplits:
 
     The ConfigMap is never written before it has been read, because it may hold the last valid spec of a
     policy that has a typo.
-
-    Attributes:
-        error: Why the last attempt failed, or an empty string if it succeeded.
     """
 
     def __init__(self, kube: KubeApi, name: ResourceName | None, reconciler: RecordReconciler) -> None:

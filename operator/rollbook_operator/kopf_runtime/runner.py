@@ -42,7 +42,6 @@ class KopfRunner:
     Args:
         resource_listeners: Notified of gaps and errors in the watches of the custom resources.
         crd_retry_interval: Seconds between attempts to watch CRDs, which RBAC may deny permanently.
-        on_pod_gap: Called when the pod watch may have missed changes.
         on_start: Called after kopf has installed its own SIGINT and SIGTERM handlers, so that the caller can
             replace them.
     """

@@ -53,7 +53,6 @@ class LeaderElector:
 
     Attributes:
         epoch: This operator's epoch, or 0 until it has acquired the Lease.
-        previous_entries: Number of instances that the previous leader had registered.
     """
 
     def __init__(

@@ -127,12 +127,10 @@ class TrackedPod:
     """The controller's record of a pod and the entries registered for it.
 
     Attributes:
-        awaits_gate: Whether the pod is waiting for its readiness gate condition to be set.
         is_undecided: Whether the outcome could still change because some ServiceRegistrations have not been
             loaded yet.
         services: The entries of each service, keyed by the annotation that names it.
         selected: The ServiceRegistrations that select the pod, and the outcome to report in their status.
-        refusal: The reason that the registry rejected the pod, or empty if it was not rejected.
         starting_since: The Unix time of the pod's creation, if it may read configurations and is starting.
     """
 
@@ -163,12 +161,7 @@ class RegistryChanges:
 
 
 class PodController:
-    """Tracks the entries registered for each pod and updates them when the pod changes.
-
-    Args:
-        registrations: The ServiceRegistrations, which can register pods that have no annotations.
-        on_selection_change: Called when the status of a ServiceRegistration may need updating.
-    """
+    """Tracks the entries registered for each pod and updates them when the pod changes."""
 
     def __init__(
         self,

@@ -52,10 +52,7 @@ class Reconciler:
     """Lists all pods and queues any that are out of date for the pod controller.
 
     Args:
-        max_removal_share: Maximum fraction of pods that one reconciliation can remove.
-        previous_entries: Number of instances that the previous leader had registered.
         on_initial_sync: Called once, when the operator's list of instances is known to be complete.
-        on_complete: Called after each reconciliation.
     """
 
     def __init__(

@@ -37,7 +37,6 @@ class CertificateManager:
     """Keeps the webhook server's TLS context up to date.
 
     Attributes:
-        served: The certificate that is currently being served.
         trusted: Whether the webhook configuration contains the certificate's CA.
         is_changing: Whether a new certificate is waiting for API servers to pick up its CA.
     """

@@ -21,7 +21,6 @@ class ConfigTable:
     """Connects the session's configuration views to the callers that use them.
 
     Args:
-        session: Session that owns the views.
         schedule_retry: Called when the registry rejects a configuration subscription.
         report: Tells the registry which configurations the application cannot use.
     """

@@ -31,7 +31,6 @@ class SubscriptionTable:
     """Connects the session's instance lists to the subscription objects that callers use.
 
     Args:
-        session: Session that owns the instance lists.
         make_surroundings: Creates the context that the load balancers of one service share.
         schedule_retry: Called when the registry rejects a subscription that it had previously accepted.
     """

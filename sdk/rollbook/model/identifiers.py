@@ -44,7 +44,6 @@ MAX_PORT: Final = 65535
 NO_PORT: Final = 0
 """The port of an instance that does not listen. Some Nacos consumers register themselves this way."""
 PORT_NAME_KEY: Final = "port-name"
-"""The metadata key that holds the name of a named port."""
 
 MAX_DATA_ID_LENGTH: Final = 256
 MAX_GROUP_LENGTH: Final = 128

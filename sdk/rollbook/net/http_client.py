@@ -80,7 +80,6 @@ class HttpClient(ABC):
         """Return the exception for a response that is not in the expected format."""
 
     def _make_problem_error(self, details: ProblemDetails, status: int) -> Exception:  # noqa: ARG002
-        """Return the exception for an error response."""
         return problem_from_details(details)
 
     async def send(

@@ -182,12 +182,7 @@ async def connect_websocket(
     """Open a WebSocket connection.
 
     Args:
-        url: A ``ws://`` or ``wss://`` URL.
-        subprotocol: Subprotocol that the server must agree to.
-        headers: Additional headers for the handshake request.
         tls: SSL context that verifies the server, or ``None`` to use the system's CAs.
-        shuffle_addresses: Function that reorders the host's resolved addresses in place.
-        max_size: Maximum size of an incoming message, in bytes.
     """
     uri = parse_uri(url)
     found = await _resolve_addresses(uri.host, uri.port)

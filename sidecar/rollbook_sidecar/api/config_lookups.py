@@ -32,7 +32,6 @@ class ConfigQuery(NamedTuple):
     Attributes:
         md5: the hash of the content that the client already has. If it is ``None``, ``if_none_match`` is used
             instead.
-        wait: the maximum number of seconds to wait for a change.
     """
 
     ref: ConfigRef

@@ -68,7 +68,6 @@ async def serve_lookups(
     port: int,
     allowed_hosts: Collection[str] = (),
 ) -> SidecarHttpServer:
-    """Start the server for the lookup API and, if it is enabled, the proxy."""
     server = SidecarHttpServer(_LookupRequestHandler(lookup_api, proxy), allowed_hosts)
     await server.listen_on(host, port, "--lookup-port")
     return server
@@ -77,7 +76,6 @@ async def serve_lookups(
 async def serve_hooks(
     hook_api: HookApi, *, host: str, port: int, allowed_hosts: Collection[str] = ()
 ) -> SidecarHttpServer:
-    """Start the server for the startup probe and the drain hooks."""
     server = SidecarHttpServer(
         _HookRequestHandler(hook_api),
         # Browser checks are unnecessary when a secret is required, because no web page knows it.

@@ -21,11 +21,7 @@ from rollbook_sidecar.settings import SidecarSettings
 
 
 class ConfigService:
-    """Owns the configuration cache, the saved copies, the mounted files and the reloader.
-
-    Attributes:
-        files: the mounted files, or ``None`` if ``--configs`` is not set.
-    """
+    """Owns the configuration cache, the saved copies, the mounted files and the reloader."""
 
     def __init__(self, settings: SidecarSettings, client: Client, metrics: SidecarMetrics) -> None:
         self._client = client

@@ -24,12 +24,10 @@ class CachedConfig:
         version: the last known version, which has no content if the configuration does not exist. It is
             ``None`` until the registry responds.
         size: the size of the content in bytes, encoded as UTF-8.
-        problem: the error that the registry returned if it rejected the watch.
         is_current: whether the watch is active, so that the registry would report a change.
         is_restored: whether the version was loaded from disk and has not been confirmed by the registry yet.
         last_confirmed: the monotonic time at which the version was last known to be current. It is meaningful
             only while ``is_current`` is false.
-        is_pinned: whether the entry is exempt from eviction.
     """
 
     def __init__(self, ref: ConfigRef, version: ConfigVersion | None = None) -> None:
@@ -88,11 +86,9 @@ class ConfigCache:
     """An LRU cache of watched configurations.
 
     Args:
-        max_configs: the maximum number of configurations to watch.
         max_bytes: the maximum total size of their content. The most recently used entry is kept even if it
             exceeds this limit.
         first_answer_timeout: how long the first read of a configuration waits for the registry.
-        default_tag: the gray release tag for requests that do not specify one.
         mounted: the versions in the files that an earlier process wrote. They are not served unless the
             registry confirms them, because someone may have edited the files.
     """

@@ -55,16 +55,12 @@ class ConfigFiles:
     Args:
         reloader: notifies the application of changes, or ``None`` if the application watches the files
             itself.
-        check_interval: how often to verify that the files have not been modified.
         restore_delay: how long to wait for the registry before falling back to content saved before a
             restart.
         get_connection_error: returns why the sidecar is disconnected, or an empty string if it is connected.
 
     Attributes:
         complete: set once all required files have been written.
-        waiting_for: a human-readable explanation of why the files are not complete yet.
-        write_count: the number of times that the files have been replaced.
-        write_error: the reason why the latest change could not be written.
         kept: the paths of the files that are retained although their configuration was deleted or denied.
         listeners: callbacks that run after each write, and when ``waiting_for``, ``write_error`` or ``kept``
             changes.

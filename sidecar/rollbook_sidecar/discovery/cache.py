@@ -32,7 +32,6 @@ class CachedService:
     """The cache entry for one subscribed service.
 
     Attributes:
-        error: the error that the registry returned if it rejected the subscription.
         last_confirmed: the monotonic time at which the list was last known to be current. It is meaningful
             only while the list is stale.
         snapshot: the latest instance list, or ``None`` until the first list arrives.

@@ -65,8 +65,6 @@ class RestoredLists(NamedTuple):
 
 
 class ListSource(Protocol):
-    """The cache whose lists are saved."""
-
     @property
     def cache_age(self) -> float: ...
     def get_save_marker(self) -> object: ...

@@ -6,7 +6,6 @@ from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
 
 
 def parse_service_host(host: str, default_namespace: str) -> ServiceKey:
-    """Return the service for a host name that ends with ``.rollbook``."""
     name = host[: -len(SERVICE_HOST_SUFFIX)]
     name, namespace = _split_host_suffix(name, "ns", default_namespace)
     name, group = _split_host_suffix(name, "group", identifiers.DEFAULT_GROUP)

@@ -18,7 +18,6 @@ from rollbook_common.program.system_resources import is_local_shortage
 from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection, UpstreamError
 
 MAX_IDLE_CONNECTIONS: Final = 64
-"""Maximum number of idle connections per instance."""
 
 SAFE_IDLE_TIME: Final = 0.5
 """A request that cannot be retried only reuses connections that have been idle for at most this long.

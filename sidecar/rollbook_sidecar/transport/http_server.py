@@ -63,8 +63,6 @@ class RequestHandler(Protocol):
 
 
 class SidecarConnection(FastPathConnection):
-    """A client connection to the lookup server or the hooks server."""
-
     __slots__ = ("_server",)
 
     def __init__(self, server: SidecarHttpServer) -> None:

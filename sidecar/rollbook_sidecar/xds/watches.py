@@ -42,7 +42,6 @@ class TargetWatch:
     """The route and endpoints of one target, shared by all streams that subscribe to it.
 
     Attributes:
-        service: The target's service, or ``None`` if the name is malformed.
         routing: The route and the endpoints, or ``None`` while the instances are unknown. In that state, no
             endpoints are sent, because an empty list would erase the endpoints that a client received before
             the sidecar restarted.

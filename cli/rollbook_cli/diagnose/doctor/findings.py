@@ -17,11 +17,7 @@ type ClusterFinding = tuple[Level, str, str, str]
 
 
 class Finding(msgspec.Struct):
-    """The result of a check.
-
-    Attributes:
-        advice: the suggested fix, or an empty string if there is none.
-    """
+    """The result of a check."""
 
     level: Level
     subject: str

@@ -43,7 +43,6 @@ class Pair:
     """A key of the source and its counterpart in the target. It is a difference if ``change`` is set.
 
     Attributes:
-        profiles: The Spring profiles to which the key applies.
         label: The part of the name that identifies a list item by its content, as in ``[id=orders]``.
         is_whole: Whether the difference includes the keys below this key, as it does for a list item.
         position: For an added list item, the number of the target's items that precede it.
@@ -99,9 +98,6 @@ class Comparison:
 
     Profiles that activate the same documents on both sides are compared together, so that a document for
     ``[dev, prod]`` contributes each difference once.
-
-    Attributes:
-        roots: The root of each group of profiles.
 
     Raises:
         UnparsableError: a side has invalid syntax or exceeds a limit.

@@ -66,7 +66,6 @@ class TextEditor:
         self._step = first_indent[1] if first_indent else "  "
 
     def edit_tree(self) -> bytes:
-        """Return the edited YAML or JSON."""
         splices = [splice for root in self._target.documents for splice in self._edit_collection(root)]
         for root, heading in self._edits.new_documents.items():
             splices += [Splice(root.start, root.end, heading), *self._edit_collection(root)]

@@ -123,11 +123,8 @@ class Cluster:
 
     Attributes:
         recorded: The running release's values. The previous release does not record them.
-        stateful_sets: The StatefulSets that exist, by component.
-        claims: The PersistentVolumeClaims in the namespace, by name.
         has_snapshot_secret: Whether the snapshot Secret exists, which the previous release creates for a
             single registry without a volume.
-        encryption_keys: The keys file of the running registry, if any.
         has_classless_volume: Whether an administrator has created a volume for a claim without a class.
         namespace_users: The objects that use Rollbook. They are listed only if the namespace rules change.
     """

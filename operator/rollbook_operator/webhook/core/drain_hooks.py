@@ -19,7 +19,6 @@ class TerminationTimes(NamedTuple):
     """The durations that govern pod termination, in seconds.
 
     Attributes:
-        grace: The pod's termination grace period.
         drain: How long the drain hook waits for subscribers to acknowledge the change.
         linger: How long the hook then waits for late requests.
     """

@@ -109,13 +109,10 @@ class InjectedSidecarSettings:
     """Settings shared by all injected sidecars.
 
     Attributes:
-        registry: Comma-separated registry addresses, each as ``HOST[:PORT]``.
         registry_ca: CA certificates in PEM format. If empty, the sidecar trusts the CAs in its image.
         ca_source: The ConfigMap from which the operator updates these CAs, as ``NAMESPACE/NAME``. If empty,
             the CAs are passed in an environment variable and never change.
         tuning: Values of sidecar settings, keyed by field name. A pod's annotation takes precedence.
-        metrics: Whether the sidecar serves metrics on the pod IP.
-        configs: Whether configurations are enabled in the registry.
         replaced_servers: The Nacos servers whose host names are redirected to the sidecar's relay.
     """
 
@@ -141,8 +138,6 @@ class Injection:
     """The outcome of reviewing a pod.
 
     Attributes:
-        patch: The JSON patch (RFC 6902) to apply.
-        warnings: Messages shown to the client that is creating the pod.
         notes: The warnings that the operator cannot derive from the pod (see `record_notes`).
         reason: ``injected``, ``labelled``, ``present``, ``not_asked_for``, ``bad_annotation``,
             ``mount_conflict``, or the reason of an :class:`InjectionObstacle`.
@@ -172,7 +167,6 @@ def inject_sidecar(
     Args:
         drain_secret: Random secret that authenticates the drain hooks. A pod that already has a sidecar keeps
             its existing secret.
-        policies: LimitRanges and ResourceQuotas of the pod's Kubernetes namespace.
 
     Raises:
         MountConflictError: One of the pod's mounts collides with its configuration files.

@@ -22,7 +22,6 @@ class Redirection(NamedTuple):
     """The plan for redirecting one pod's connections from the replaced servers to its relay.
 
     Attributes:
-        names: The host names to alias.
         ports: The HTTP ports that the relay must serve in addition to its default port.
         remaining: The servers that are not aliased. The sidecar reports any connections to them.
     """

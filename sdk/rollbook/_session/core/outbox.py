@@ -61,9 +61,6 @@ class Outbox:
 
     Attributes:
         is_connected: Whether messages can be sent. Queue a message only while this is true.
-        frames: Messages that the connection has not taken yet.
-        events: Events that the client has not taken yet.
-        pending: Requests in flight on the current connection, by ID.
     """
 
     def __init__(self) -> None:

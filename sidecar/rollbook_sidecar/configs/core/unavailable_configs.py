@@ -19,7 +19,6 @@ class KnownConfig(NamedTuple):
 
     Attributes:
         version: the last known version, or ``None`` if the registry has not responded yet.
-        problem: the error that the registry returned if it rejected the watch.
         is_restored: whether the version was loaded from disk and has not been confirmed by the registry yet.
     """
 
@@ -32,7 +31,6 @@ class FilePlan(NamedTuple):
     """The desired state of the application's files.
 
     Attributes:
-        contents: the content of each file, keyed by path.
         missing: one reason for each file that is unavailable. If there are any, ``contents`` is incomplete.
         kept: the files that are retained although their configuration was deleted or access to it was denied.
     """

@@ -98,8 +98,6 @@ def group_into_subsets(
 
     Args:
         instances: The result of :func:`find_grpc_instances`.
-        protect_threshold: The service's protection threshold.
-        zone: The caller's zone, or an empty string if no zone is preferred.
         prefer_zone: The zone preference. All calls stay in the caller's zone as long as at least this
             fraction of it is eligible.
         split: The traffic split. The zone preference applies within each subset.

@@ -125,7 +125,6 @@ def _encode_outlier_detection(rules: Rules) -> bytes:
 
 
 def encode_endpoints(name: str, localities: Iterable[Locality]) -> bytes:
-    """Encode a ``ClusterLoadAssignment``."""
     return _field(1, name) + b"".join(_field(2, _encode_locality(locality)) for locality in localities)
 
 
