@@ -6,9 +6,13 @@ from collections.abc import Callable
 
 from aiohttp import web
 
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.rejections import RejectionReport
 from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.app.out_of_service import read_position
 from rollbook_registry.discovery.snapshots.save_and_load import LoadedState
+from rollbook_registry.replication.core import messages
 from rollbook_registry.replication.core.bootstrap import SavedReplicaState
 from rollbook_registry.replication.peer_connections import PeerConnections, PeerTlsConfig
 from rollbook_registry.replication.replicator import Replication
@@ -40,22 +44,43 @@ def make_replication(
             if saved.header is not None
             else None
         ),
-        describe_listeners=parts.configs.describe_clients,
-        describe_subscribers=registry.subscriptions.describe_subscribers,
-        describe_client=parts.describe_client,
-        describe_deliveries=parts.configs.describe_deliveries,
-        describe_pod_health=parts.usage.pod_health.describe_pods,
-        describe_nacos_clients=parts.describe_nacos_clients,
-        describe_usage=parts.usage.answer_replica,
-        get_notification_failure=parts.get_notification_failure,
-        count_sidecars=parts.sessions.count_sidecars,
-        list_rejections=parts.api.metrics.rejections.list_rejections,
+        answer_question=lambda question: _answer_question(parts, question),
         assign_health_checks=parts.instance_checks.assign_health_checks,
         read_store_position=lambda: read_position(parts),
         availability=parts.availability,
         is_store_moving=settings.store_moved,
         on_isolated=on_isolated,
     )
+
+
+def _answer_question(parts: RegistryComponents, question: messages.Question) -> messages.Answer:  # noqa: C901, PLR0911  # one case per question
+    n = question.n
+    match question:
+        case messages.ConfigClientsRequest(limit=limit):
+            config = ConfigKey(question.namespace, question.group, question.data_id)
+            return messages.ConfigClientsAnswer(n=n, report=parts.configs.describe_clients(config, limit))
+        case messages.SubscribersRequest(limit=limit):
+            service = ServiceKey(question.namespace, question.group, question.service)
+            subscribers = parts.registry.subscriptions.describe_subscribers(service, limit)
+            return messages.SubscribersAnswer(n=n, report=subscribers)
+        case messages.ClientRequest(ip=ip, limit=limit):
+            return messages.ClientAnswer(n=n, report=parts.describe_client(ip, limit))
+        case messages.DeliveriesRequest():
+            return messages.DeliveriesAnswer(n=n, report=parts.configs.describe_deliveries())
+        case messages.PodHealthRequest(uids=uids):
+            return messages.PodHealthAnswer(n=n, report=parts.usage.pod_health.describe_pods(uids))
+        case messages.NacosClientsRequest():
+            return messages.NacosClientsAnswer(n=n, report=parts.describe_nacos_clients())
+        case messages.UsageRequest():
+            return messages.UsageAnswer(n=n, report=parts.usage.answer_replica(question.question))
+        case messages.NotifierRequest():
+            return messages.NotifierAnswer(n=n, report=parts.get_notification_failure())
+        case messages.SidecarsRequest():
+            return messages.SidecarsAnswer(n=n, report=parts.sessions.count_sidecars())
+        case messages.RejectionsRequest():
+            rejections = parts.api.metrics.rejections.list_rejections()
+            return messages.RejectionsAnswer(n=n, report=RejectionReport(rejections=rejections))
+    raise TypeError(f"unknown question {question!r}")
 
 
 def connect_replicas(parts: RegistryComponents, replication: Replication) -> PeerConnections:

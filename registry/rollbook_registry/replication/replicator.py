@@ -28,7 +28,7 @@ from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
 from rollbook_common.api.installation import SidecarCounts
 from rollbook_common.api.nacos_clients import NacosClientReport
-from rollbook_common.api.rejections import Rejection, RejectionReport
+from rollbook_common.api.rejections import RejectionReport
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.configs.core.listener_reports import ListeningReport, PodHealthReport
@@ -40,21 +40,24 @@ from rollbook_registry.naming.model.events import Event, EventReason, LeaseWritt
 from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.bootstrap import Readiness, SavedReplicaState
-from rollbook_registry.replication.core.client_queries import ClientQuery, Question, Report
+from rollbook_registry.replication.core.client_queries import ClientQuery
 from rollbook_registry.replication.core.distro import DistroProtocol
 from rollbook_registry.replication.core.hybrid_clock import HybridClock
 from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from rollbook_registry.replication.core.membership import choose_instance_checker
 from rollbook_registry.replication.core.messages import (
     MESSAGE_TYPES,
+    Answer,
     ClientRequest,
     ConfigClientsRequest,
     DeliveriesRequest,
     LoadReport,
     NacosClientsRequest,
+    NotifierAnswer,
     NotifierRequest,
     OutageUpdate,
     PodHealthRequest,
+    Question,
     Refusal,
     RefusalReason,
     RejectionsRequest,
@@ -108,7 +111,7 @@ class Replication:
 
     Args:
         highest_time: Returns the time to report to peers, which is never behind a timestamp already issued.
-        describe_listeners: Like the next four arguments, reports on this replica's clients when a peer asks.
+        answer_question: Reports on this replica's clients when a peer asks.
         assign_health_checks: Receives this replica's share of the health checks whenever a replica starts
             serving or is lost.
         on_isolated: Called when this replica has had no quorum for ``isolation_timeout``.
@@ -126,16 +129,7 @@ class Replication:
         highest_time: Callable[[], int],
         metrics: MetricsRegistry,
         saved: SavedReplicaState | None,
-        describe_listeners: Callable[[ConfigKey, int], ListeningReport],
-        describe_subscribers: Callable[[ServiceKey, int], SubscriberReport],
-        describe_client: Callable[[str, int], ClientReport],
-        describe_deliveries: Callable[[], PodDeliveries],
-        describe_pod_health: Callable[[list[str]], PodHealthReport],
-        describe_nacos_clients: Callable[[], NacosClientReport],
-        describe_usage: Callable[[msgspec.Raw], msgspec.Raw],
-        list_rejections: Callable[[], list[Rejection]],
-        get_notification_failure: Callable[[], str],
-        count_sidecars: Callable[[], SidecarCounts],
+        answer_question: Callable[[Question], Answer],
         assign_health_checks: Callable[[Callable[[EntryRef], bool]], None],
         read_store_position: Callable[[], StorePosition | None],
         availability: Availability,
@@ -176,17 +170,8 @@ class Replication:
         self.membership = self._protocol.membership
         self._protocol.on_peer_time = clock.merge_peer_time
         self._protocol.anti_entropy.hybrid_time = highest_time
-        queries = self._protocol.client_queries
-        queries.describe_listeners = describe_listeners
-        queries.describe_subscribers = describe_subscribers
-        queries.describe_client = describe_client
-        queries.describe_deliveries = describe_deliveries
-        queries.describe_pod_health = describe_pod_health
-        queries.describe_nacos_clients = describe_nacos_clients
-        queries.describe_usage = describe_usage
-        queries.list_rejections = list_rejections
-        queries.get_notification_failure = get_notification_failure
-        queries.count_sidecars = count_sidecars
+        self._protocol.client_queries.answer_question = answer_question
+
         self._event_counter = StaticCounter(
             "rollbook_cluster_turns",
             "Replication events, by event name",
@@ -475,7 +460,8 @@ class Replication:
             now = self._registry.now()
             waiting &= self.serving_replicas()
             for query in sent:
-                for ordinal, positions in query.positions.items():
+                for ordinal, answer in query.answers.items():
+                    positions = answer.streams if isinstance(answer, NotifierAnswer) else {}
                     if anti_entropy.has_exchanged_writes(ordinal, positions, written, now):
                         waiting.discard(ordinal)
         for query in sent:
@@ -485,87 +471,78 @@ class Replication:
     async def ask_config_clients(
         self, key: ConfigKey, *, limit: int, timeout: float
     ) -> dict[int, ListeningReport | None]:
-        """Ask the other replicas which of their clients watch a configuration.
-
-        The result contains ``None`` for each replica that did not respond within ``timeout`` seconds.
-        """
+        """Ask the other replicas which of their clients watch a configuration."""
         namespace, group, data_id = key
-        reports = await self._ask_replicas(
+        return await self._ask_replicas(
             lambda n: ConfigClientsRequest(
                 n=n, namespace=namespace, group=group, data_id=data_id, limit=limit
             ),
+            ListeningReport,
             timeout,
         )
-        return {o: report if isinstance(report, ListeningReport) else None for o, report in reports.items()}
 
     async def ask_subscribers(
         self, key: ServiceKey, *, limit: int, timeout: float
     ) -> dict[int, SubscriberReport | None]:
-        """Ask the other replicas for a service's subscribers. ``None`` means that a replica timed out."""
+        """Ask the other replicas for a service's subscribers."""
         namespace, group, service = key
-        reports = await self._ask_replicas(
+        return await self._ask_replicas(
             lambda n: SubscribersRequest(n=n, namespace=namespace, group=group, service=service, limit=limit),
+            SubscriberReport,
             timeout,
         )
-        return {o: report if isinstance(report, SubscriberReport) else None for o, report in reports.items()}
 
     async def ask_client(self, ip: str, *, limit: int, timeout: float) -> dict[int, ClientReport | None]:
-        """Ask the other replicas what the clients at ``ip`` read. ``None`` means that a replica timed out."""
-        reports = await self._ask_replicas(lambda n: ClientRequest(n=n, ip=ip, limit=limit), timeout)
-        return {o: report if isinstance(report, ClientReport) else None for o, report in reports.items()}
+        """Ask the other replicas what the clients at ``ip`` read."""
+        return await self._ask_replicas(
+            lambda n: ClientRequest(n=n, ip=ip, limit=limit), ClientReport, timeout
+        )
 
     async def ask_usage(self, question: msgspec.Raw, *, timeout: float) -> dict[int, msgspec.Raw | None]:
-        """Ask the other replicas what their clients use. ``None`` means that a replica timed out."""
-        reports = await self._ask_replicas(lambda n: UsageRequest(n=n, question=question), timeout)
-        return {o: report if isinstance(report, msgspec.Raw) else None for o, report in reports.items()}
+        """Ask the other replicas what their clients use."""
+        return await self._ask_replicas(lambda n: UsageRequest(n=n, question=question), msgspec.Raw, timeout)
 
     async def ask_deliveries(self, *, timeout: float) -> dict[int, PodDeliveries | None]:
-        """Ask the other replicas about their pods' files. ``None`` means that a replica timed out."""
-        reports = await self._ask_replicas(lambda n: DeliveriesRequest(n=n), timeout)
-        return {o: report if isinstance(report, PodDeliveries) else None for o, report in reports.items()}
+        """Ask the other replicas about their pods' files."""
+        return await self._ask_replicas(lambda n: DeliveriesRequest(n=n), PodDeliveries, timeout)
 
     async def ask_pod_health(self, uids: list[str], *, timeout: float) -> dict[int, PodHealthReport | None]:
-        """Ask the other replicas about the health of pods. ``None`` means that a replica timed out."""
-        reports = await self._ask_replicas(lambda n: PodHealthRequest(n=n, uids=uids), timeout)
-        return {o: report if isinstance(report, PodHealthReport) else None for o, report in reports.items()}
+        """Ask the other replicas about the health of pods."""
+        return await self._ask_replicas(lambda n: PodHealthRequest(n=n, uids=uids), PodHealthReport, timeout)
 
     async def ask_nacos_clients(self, *, timeout: float) -> dict[int, NacosClientReport | None]:
-        """Ask the other replicas about their Nacos clients. ``None`` means that a replica timed out."""
-        reports = await self._ask_replicas(lambda n: NacosClientsRequest(n=n), timeout)
-        return {o: report if isinstance(report, NacosClientReport) else None for o, report in reports.items()}
+        """Ask the other replicas about their Nacos clients."""
+        return await self._ask_replicas(lambda n: NacosClientsRequest(n=n), NacosClientReport, timeout)
 
     async def ask_rejections(self, *, timeout: float) -> dict[int, RejectionReport | None]:
-        """Ask the other replicas about their rejections. ``None`` means that a replica timed out."""
-        reports = await self._ask_replicas(lambda n: RejectionsRequest(n=n), timeout)
-        return {o: report if isinstance(report, RejectionReport) else None for o, report in reports.items()}
+        """Ask the other replicas about their rejections."""
+        return await self._ask_replicas(lambda n: RejectionsRequest(n=n), RejectionReport, timeout)
 
     async def ask_notification_failures(self, *, timeout: float) -> dict[int, str | None]:
-        """Ask the other replicas why notifications fail. ``None`` means that a replica timed out."""
-        reports = await self._ask_replicas(lambda n: NotifierRequest(n=n), timeout)
-        return {o: report if isinstance(report, str) else None for o, report in reports.items()}
+        """Ask the other replicas why notifications fail."""
+        return await self._ask_replicas(lambda n: NotifierRequest(n=n), str, timeout)
 
     async def ask_sidecars(self, *, timeout: float) -> dict[int, SidecarCounts | None]:
-        """Ask the other replicas to count their sidecars. ``None`` means that a replica timed out."""
-        reports = await self._ask_replicas(lambda n: SidecarsRequest(n=n), timeout)
-        return {o: report if isinstance(report, SidecarCounts) else None for o, report in reports.items()}
+        """Ask the other replicas to count their sidecars."""
+        return await self._ask_replicas(lambda n: SidecarsRequest(n=n), SidecarCounts, timeout)
 
-    async def _ask_replicas(
-        self, make_request: Callable[[int], Question], timeout: float
-    ) -> dict[int, Report | None]:
+    async def _ask_replicas[R](
+        self, make_request: Callable[[int], Question], report_type: type[R], timeout: float
+    ) -> dict[int, R | None]:
+        """Return each peer's report, or ``None`` if the peer did not respond within ``timeout`` seconds."""
         complete = asyncio.Event()
         queries = self._protocol.client_queries
         query = queries.start_query(make_request, on_complete=complete.set, now=self._registry.now())
         self._schedule_send()
         try:
-            async with asyncio.timeout(timeout):
-                await complete.wait()
-        except TimeoutError:
-            pass
+            await wait_for_event(complete, timeout)
         finally:
             queries.end_query(query)
-        membership = self._protocol.membership
-        others = sorted(membership.expected_replicas - {membership.ordinal})
-        return {ordinal: query.reports.get(ordinal) for ordinal in others}
+        reports = {
+            o: each.report for o, each in query.answers.items() if isinstance(each.report, report_type)
+        }
+        others = sorted(self.membership.expected_replicas - {self.ordinal})
+        return {ordinal: reports.get(ordinal) for ordinal in others}
 
     # --- connection events -------------------------------------------------------------------------------
 

@@ -29,44 +29,26 @@ from rollbook_registry.replication.core.membership import Membership, ReplicaPee
 from rollbook_registry.replication.core.messages import (
     MERGE_RULES_VERSION,
     PROTOCOL_VERSION,
+    Answer,
     AnyPeerMessage,
     BarrierReached,
     BarrierRequest,
-    ClientAnswer,
-    ClientRequest,
-    ConfigClientsAnswer,
-    ConfigClientsRequest,
     ContentDigest,
-    DeliveriesAnswer,
-    DeliveriesRequest,
     ForwardedHeartbeats,
     Hello,
     LeaseChanges,
     Leaving,
     LoadReport,
-    NacosClientsAnswer,
-    NacosClientsRequest,
-    NotifierAnswer,
-    NotifierRequest,
     PeerPing,
-    PodHealthAnswer,
-    PodHealthRequest,
     PodUpdates,
     PullPart,
     PullRequest,
+    Question,
     Refusal,
     RefusalReason,
-    RejectionsAnswer,
-    RejectionsRequest,
     RelayedMessage,
     RemovalRequest,
     ReplicaRank,
-    SidecarsAnswer,
-    SidecarsRequest,
-    SubscribersAnswer,
-    SubscribersRequest,
-    UsageAnswer,
-    UsageRequest,
     decode_peer_message,
 )
 from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
@@ -234,31 +216,9 @@ class DistroProtocol:
                 self.barriers.handle_barrier_request(peer, message, now)
             case BarrierReached(n=n):
                 self.barriers.handle_barrier_reached(peer, n)
-            case (
-                ConfigClientsRequest()
-                | SubscribersRequest()
-                | ClientRequest()
-                | DeliveriesRequest()
-                | PodHealthRequest()
-                | RejectionsRequest()
-                | NotifierRequest()
-                | SidecarsRequest()
-                | NacosClientsRequest()
-                | UsageRequest()
-            ):
+            case Question():
                 self.client_queries.handle_request(peer, message, now)
-            case (
-                ConfigClientsAnswer()
-                | SubscribersAnswer()
-                | ClientAnswer()
-                | DeliveriesAnswer()
-                | PodHealthAnswer()
-                | RejectionsAnswer()
-                | NotifierAnswer()
-                | SidecarsAnswer()
-                | NacosClientsAnswer()
-                | UsageAnswer()
-            ):
+            case Answer():
                 self.client_queries.handle_answer(peer, message)
             case RemovalRequest(registration=registration):
                 lease = self._catalog.get_lease(registration.lease)

@@ -304,86 +304,78 @@ class RelayedMessage(PeerMessage, frozen=True, kw_only=True, tag="relay"):
     data: bytes
 
 
-class ConfigClientsRequest(PeerMessage, frozen=True, kw_only=True, tag="configclients"):
-    """Asks which clients watch a configuration. The response lists at most ``limit`` clients."""
+class Question(PeerMessage, frozen=True, kw_only=True):
+    """A query about the recipient's clients. Its `Answer` repeats the number ``n``."""
 
     n: int
+
+
+class Answer(PeerMessage, frozen=True, kw_only=True):
+    n: int
+    report: object
+
+
+class ConfigClientsRequest(Question, frozen=True, kw_only=True, tag="configclients"):
+    """Asks which clients watch a configuration. The response lists at most ``limit`` clients."""
+
     namespace: str
     group: str
     data_id: str
     limit: int
 
 
-class ConfigClientsAnswer(PeerMessage, frozen=True, kw_only=True, tag="configreport"):
-    n: int
+class ConfigClientsAnswer(Answer, frozen=True, kw_only=True, tag="configreport"):
     report: ListeningReport
 
 
-class DeliveriesRequest(PeerMessage, frozen=True, kw_only=True, tag="deliveries"):
+class DeliveriesRequest(Question, frozen=True, kw_only=True, tag="deliveries"):
     """Asks whether the pods that mount configurations have received them."""
 
-    n: int
 
-
-class DeliveriesAnswer(PeerMessage, frozen=True, kw_only=True, tag="deliveryreport"):
-    n: int
+class DeliveriesAnswer(Answer, frozen=True, kw_only=True, tag="deliveryreport"):
     report: PodDeliveries
 
 
-class PodHealthRequest(PeerMessage, frozen=True, kw_only=True, tag="podhealth"):
+class PodHealthRequest(Question, frozen=True, kw_only=True, tag="podhealth"):
     """Asks what the operator has reported about some pods."""
 
-    n: int
     uids: list[str]
 
 
-class PodHealthAnswer(PeerMessage, frozen=True, kw_only=True, tag="podhealthreport"):
-    n: int
+class PodHealthAnswer(Answer, frozen=True, kw_only=True, tag="podhealthreport"):
     report: PodHealthReport
 
 
-class NacosClientsRequest(PeerMessage, frozen=True, kw_only=True, tag="nacosclients"):
+class NacosClientsRequest(Question, frozen=True, kw_only=True, tag="nacosclients"):
     """Asks which Nacos clients are set up in a way that can fail calls during a rolling update."""
 
-    n: int
 
-
-class NacosClientsAnswer(PeerMessage, frozen=True, kw_only=True, tag="nacosclientreport"):
-    n: int
+class NacosClientsAnswer(Answer, frozen=True, kw_only=True, tag="nacosclientreport"):
     report: NacosClientReport
 
 
-class RejectionsRequest(PeerMessage, frozen=True, kw_only=True, tag="rejections"):
+class RejectionsRequest(Question, frozen=True, kw_only=True, tag="rejections"):
     """Asks which settings have recently caused clients to be rejected."""
 
-    n: int
 
-
-class RejectionsAnswer(PeerMessage, frozen=True, kw_only=True, tag="rejectionreport"):
-    n: int
+class RejectionsAnswer(Answer, frozen=True, kw_only=True, tag="rejectionreport"):
     report: RejectionReport
 
 
-class NotifierRequest(PeerMessage, frozen=True, kw_only=True, tag="notifier"):
+class NotifierRequest(Question, frozen=True, kw_only=True, tag="notifier"):
     """Asks why the latest notification was dropped. An empty report means that it was not dropped."""
 
-    n: int
 
-
-class NotifierAnswer(PeerMessage, frozen=True, kw_only=True, tag="notifierreport"):
-    n: int
+class NotifierAnswer(Answer, frozen=True, kw_only=True, tag="notifierreport"):
     report: str
     streams: dict[int, StreamPosition] = {}  # the sender's positions, which confirm an exchange of writes
 
 
-class SidecarsRequest(PeerMessage, frozen=True, kw_only=True, tag="sidecars"):
+class SidecarsRequest(Question, frozen=True, kw_only=True, tag="sidecars"):
     """Asks how many sidecars of each version are connected to the receiver."""
 
-    n: int
 
-
-class SidecarsAnswer(PeerMessage, frozen=True, kw_only=True, tag="sidecarsreport"):
-    n: int
+class SidecarsAnswer(Answer, frozen=True, kw_only=True, tag="sidecarsreport"):
     report: SidecarCounts
 
 
@@ -393,43 +385,37 @@ class OutageUpdate(PeerMessage, frozen=True, kw_only=True, tag="outages"):
     state: OutageState
 
 
-class SubscribersRequest(PeerMessage, frozen=True, kw_only=True, tag="subscribers"):
+class SubscribersRequest(Question, frozen=True, kw_only=True, tag="subscribers"):
     """Asks which clients subscribe to a service. The response lists at most ``limit`` subscribers."""
 
-    n: int
     namespace: str
     group: str
     service: str
     limit: int
 
 
-class SubscribersAnswer(PeerMessage, frozen=True, kw_only=True, tag="subscriberreport"):
-    n: int
+class SubscribersAnswer(Answer, frozen=True, kw_only=True, tag="subscriberreport"):
     report: SubscriberReport
 
 
-class ClientRequest(PeerMessage, frozen=True, kw_only=True, tag="client"):
+class ClientRequest(Question, frozen=True, kw_only=True, tag="client"):
     """Asks which configurations and services the clients at ``ip`` use. ``limit`` caps the response."""
 
-    n: int
     ip: str
     limit: int
 
 
-class ClientAnswer(PeerMessage, frozen=True, kw_only=True, tag="clientreport"):
-    n: int
+class ClientAnswer(Answer, frozen=True, kw_only=True, tag="clientreport"):
     report: ClientReport
 
 
-class UsageRequest(PeerMessage, frozen=True, kw_only=True, tag="usage"):
+class UsageRequest(Question, frozen=True, kw_only=True, tag="usage"):
     """A question from the ``incidents`` package, which encodes both the question and its answer."""
 
-    n: int
     question: msgspec.Raw
 
 
-class UsageAnswer(PeerMessage, frozen=True, kw_only=True, tag="usagereport"):
-    n: int
+class UsageAnswer(Answer, frozen=True, kw_only=True, tag="usagereport"):
     report: msgspec.Raw
 
 

@@ -10,6 +10,7 @@ from tests.support.registry.catalog import ORDERS, a_ref, a_write, an_entry, ful
 
 from rollbook.errors import Problem
 from rollbook.model import Entry
+from rollbook.model.config_responses import PodDeliveries
 from rollbook.protocol import GonePod
 from rollbook_common.program.pausable_computations import REMOVALS_PER_STEP
 from rollbook_registry.naming.catalog import Catalog
@@ -31,6 +32,7 @@ from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from rollbook_registry.replication.core.messages import (
     MERGE_RULES_VERSION,
     PROTOCOL_VERSION,
+    DeliveriesAnswer,
     DeliveriesRequest,
     Hello,
     LeaseChanges,
@@ -1810,13 +1812,17 @@ def test_a_barrier_waits_for_the_subscribers_of_an_indirectly_reachable_replica(
 
 
 def test_a_query_reaches_an_indirectly_reachable_replica(relayed_cluster):
+    for replica in relayed_cluster.replicas.values():
+        replica.distro.client_queries.answer_question = lambda q: DeliveriesAnswer(
+            n=q.n, report=PodDeliveries()
+        )
     query = relayed_cluster.replicas[0].do(
         lambda r: r.distro.client_queries.start_query(
             lambda n: DeliveriesRequest(n=n), on_complete=lambda: None, now=relayed_cluster.now
         )
     )
     relayed_cluster.deliver()
-    assert set(query.reports) == {1, 2}
+    assert set(query.answers) == {1, 2}
 
 
 def test_relayed_removal_is_applied_but_spares_a_later_registration(relayed_cluster):
