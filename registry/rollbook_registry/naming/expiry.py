@@ -8,6 +8,7 @@ The wheel stores one deadline per lease, and heartbeats never touch it. Instead,
 next one is computed from the lease's last heartbeat.
 """
 
+import dataclasses
 from collections.abc import Iterable, Iterator
 
 from rollbook.model.identifiers import LeaseId
@@ -29,25 +30,19 @@ from rollbook_registry.naming.state.entry_table import EntryTable
 from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ExpiryCommands:
     """Catalog commands that handle missed heartbeats."""
 
-    def __init__(
-        self,
-        timings: ExpiryTimings,
-        events: list[Event],
-        entries: EntryTable,
-        leases: LeaseTable,
-        overloads: OverloadHistory,
-        groups: EntryGroups,
-    ) -> None:
-        self._groups = groups
-        self._overloads = overloads
-        self._timings = timings
-        self._events = events
-        self._entries = entries
-        self._leases = leases
-        self.get_lease = leases.by_id.get
+    _timings: ExpiryTimings
+    _events: list[Event]
+    _entries: EntryTable
+    _leases: LeaseTable
+    _overloads: OverloadHistory
+    _groups: EntryGroups
+
+    def __post_init__(self) -> None:
+        self.get_lease = self._leases.by_id.get
         self._http_silence_factor = 1.0
 
     def set_http_silence_factor(self, factor: float) -> None:

@@ -69,6 +69,7 @@ class Quotas:
     ownerless_share: float = 1.0
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class QuotaChecks:
     """Quota checks that run before a write.
 
@@ -76,19 +77,13 @@ class QuotaChecks:
     ``trusted=True`` for writes by administrators, who are exempt from ``ownerless_share``.
     """
 
-    def __init__(
-        self,
-        limits: Quotas,
-        services: ServiceIndex,
-        groups: EntryGroups,
-        durable_records: DurableRecords,
-        leases: LeaseTable,
-    ) -> None:
-        self._services = services
-        self._groups = groups
-        self._durable_records = durable_records
-        self._leases = leases
-        self.limits = limits
+    limits: Quotas
+    _services: ServiceIndex
+    _groups: EntryGroups
+    _durable_records: DurableRecords
+    _leases: LeaseTable
+
+    def __post_init__(self) -> None:
         self._reserved: Demand = Counter()
 
     def check_instance_limits(

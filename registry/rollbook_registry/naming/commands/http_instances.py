@@ -4,6 +4,8 @@ A shared lease would not work, because only one replica writes a lease at a time
 the same address can reach different replicas simultaneously.
 """
 
+import dataclasses
+
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef
 from rollbook.model.identifiers import LeaseId
@@ -19,6 +21,7 @@ from rollbook_registry.naming.state.entry_table import EntryTable
 from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class HttpInstanceCommands:
     """Registers and renews instances whose clients have no session that ties them to one replica.
 
@@ -29,25 +32,14 @@ class HttpInstanceCommands:
     shortcut in `SingleEntryCommands`.
     """
 
-    def __init__(
-        self,
-        groups: EntryGroups,
-        pods: EndedPods,
-        ended_leases: EndedLeases,
-        entries: EntryTable,
-        leases: LeaseTable,
-        quotas: QuotaChecks,
-        superseded: SupersededEntries,
-        single_entries: SingleEntryCommands,
-    ) -> None:
-        self._groups = groups
-        self._pods = pods
-        self._ended_leases = ended_leases
-        self._entries = entries
-        self._leases = leases
-        self._quotas = quotas
-        self._superseded = superseded
-        self._single_entries = single_entries
+    _groups: EntryGroups
+    _pods: EndedPods
+    _ended_leases: EndedLeases
+    _entries: EntryTable
+    _leases: LeaseTable
+    _quotas: QuotaChecks
+    _superseded: SupersededEntries
+    _single_entries: SingleEntryCommands
 
     def check_http_instance(self, id_: LeaseId, entry: Entry, now: float) -> None:
         """Validate a call to :meth:`register_http_instance` without changing anything."""

@@ -3,6 +3,7 @@
 ``replication/core/quorum_and_lost_replicas.py`` decides when to run them.
 """
 
+import dataclasses
 import math
 from collections.abc import Iterable
 
@@ -15,6 +16,7 @@ from rollbook_registry.naming.state.entry_table import EntryTable
 from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class OrphanCommands:
     """Catalog commands that handle a replica being lost or rejoining.
 
@@ -23,20 +25,12 @@ class OrphanCommands:
             stops advancing when the replica redirects its clients.
     """
 
-    def __init__(
-        self,
-        timings: ExpiryTimings,
-        events: list[Event],
-        entries: EntryTable,
-        leases: LeaseTable,
-        superseded: SupersededEntries,
-    ) -> None:
-        self._timings = timings
-        self._events = events
-        self._entries = entries
-        self._leases = leases
-        self._superseded = superseded
-        self.cut_off_at = -math.inf
+    _timings: ExpiryTimings
+    _events: list[Event]
+    _entries: EntryTable
+    _leases: LeaseTable
+    _superseded: SupersededEntries
+    cut_off_at: float = -math.inf
 
     def mark_replica_lost(self, origin: int, now: float) -> None:
         """Freeze a lost replica's leases in their last known state until their clients attach again."""

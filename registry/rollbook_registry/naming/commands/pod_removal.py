@@ -1,5 +1,6 @@
 """Commands that remove the instances of terminating and fenced pods, which ``fencing.py`` then keeps out."""
 
+import dataclasses
 from collections.abc import Iterable
 
 from rollbook.protocol import GonePod
@@ -13,22 +14,14 @@ from rollbook_registry.naming.state.entry_table import EntryTable
 from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class PodRemovalCommands:
-    def __init__(
-        self,
-        timings: ExpiryTimings,
-        events: list[Event],
-        groups: EntryGroups,
-        pods: EndedPods,
-        entries: EntryTable,
-        leases: LeaseTable,
-    ) -> None:
-        self._timings = timings
-        self._events = events
-        self._groups = groups
-        self._pods = pods
-        self._entries = entries
-        self._leases = leases
+    _timings: ExpiryTimings
+    _events: list[Event]
+    _groups: EntryGroups
+    _pods: EndedPods
+    _entries: EntryTable
+    _leases: LeaseTable
 
     def mark_pods_terminating(self, uids: Iterable[str], now: float) -> None:
         self.record_ended_pods([PodRecord(uid=uid) for uid in uids], now)

@@ -1,5 +1,6 @@
 """Applies committed changes to durable records, such as persistent instances, overrides, and settings."""
 
+import dataclasses
 from collections.abc import Iterable
 
 import msgspec
@@ -28,24 +29,15 @@ from rollbook_registry.naming.state.instance_lists import InstanceLists
 from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RecordCommands:
-    def __init__(
-        self,
-        timings: ExpiryTimings,
-        events: list[Event],
-        groups: EntryGroups,
-        durable_records: DurableRecords,
-        instance_lists: InstanceLists,
-        entries: EntryTable,
-        leases: LeaseTable,
-    ) -> None:
-        self._timings = timings
-        self._events = events
-        self._groups = groups
-        self._durable_records = durable_records
-        self._instance_lists = instance_lists
-        self._entries = entries
-        self._leases = leases
+    _timings: ExpiryTimings
+    _events: list[Event]
+    _groups: EntryGroups
+    _durable_records: DurableRecords
+    _instance_lists: InstanceLists
+    _entries: EntryTable
+    _leases: LeaseTable
 
     def apply_durable_records(self, changes: Iterable[CatalogChange], now: float) -> None:
         for change in changes:

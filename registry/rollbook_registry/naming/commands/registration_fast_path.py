@@ -4,6 +4,8 @@ Such an entry cannot conflict with another entry and needs no merging. The resul
 of the general code in ``state/``, and tests compare the two.
 """
 
+import dataclasses
+
 from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE
@@ -36,29 +38,17 @@ from rollbook_registry.naming.state.instance_lists import InstanceLists
 from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class SingleEntryCommands:
-    def __init__(
-        self,
-        events: list[Event],
-        services: ServiceIndex,
-        groups: EntryGroups,
-        durable_records: DurableRecords,
-        ended_leases: EndedLeases,
-        instance_lists: InstanceLists,
-        entries: EntryTable,
-        leases: LeaseTable,
-        *,
-        has_replicas: bool,
-    ) -> None:
-        self._events = events
-        self._services = services
-        self._groups = groups
-        self._durable_records = durable_records
-        self._ended_leases = ended_leases
-        self._instance_lists = instance_lists
-        self._entries = entries
-        self._leases = leases
-        self._has_replicas = has_replicas
+    _events: list[Event]
+    _services: ServiceIndex
+    _groups: EntryGroups
+    _durable_records: DurableRecords
+    _ended_leases: EndedLeases
+    _instance_lists: InstanceLists
+    _entries: EntryTable
+    _leases: LeaseTable
+    has_replicas: bool
 
     def register_single_entry(
         self, id_: LeaseId, entry: Entry, ref: EntryRef, term: int, now: float, registrant: str
@@ -76,7 +66,7 @@ class SingleEntryCommands:
         deadline = now + lease_entry.silence_limit
         self._events.append(InstanceRegistered(key, service.version, version, put, (), ref, id_, deadline))
         services.change_service(service, version, put, ())
-        if self._has_replicas:
+        if self.has_replicas:
             self._events.append(
                 LeaseWritten(make_lease_write(lease, put=[make_entry_record(lease_entry)], whole=True))
             )

@@ -4,6 +4,7 @@ The commands that only plain HTTP clients use are in ``http_instances.py``.
 """
 
 import contextlib
+import dataclasses
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple, cast
 
@@ -44,6 +45,7 @@ def _lease_ended_problem(id_: LeaseId) -> Problem:
     return Problem("lease_ended", f"lease {id_} has ended; attach to it again and re-register its instances")
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RegistrationCommands:
     """Decides whether a publisher can change a lease, and then applies the change.
 
@@ -56,31 +58,17 @@ class RegistrationCommands:
     must register again.
     """
 
-    def __init__(
-        self,
-        timings: ExpiryTimings,
-        events: list[Event],
-        groups: EntryGroups,
-        pods: EndedPods,
-        ended_leases: EndedLeases,
-        pending_writes: PendingWrites,
-        entries: EntryTable,
-        leases: LeaseTable,
-        quotas: QuotaChecks,
-        superseded: SupersededEntries,
-        operators: OperatorCommands,
-    ) -> None:
-        self._timings = timings
-        self._events = events
-        self._groups = groups
-        self._pods = pods
-        self._ended_leases = ended_leases
-        self._pending_writes = pending_writes
-        self._entries = entries
-        self._leases = leases
-        self._quotas = quotas
-        self._superseded = superseded
-        self._operators = operators
+    _timings: ExpiryTimings
+    _events: list[Event]
+    _groups: EntryGroups
+    _pods: EndedPods
+    _ended_leases: EndedLeases
+    _pending_writes: PendingWrites
+    _entries: EntryTable
+    _leases: LeaseTable
+    _quotas: QuotaChecks
+    _superseded: SupersededEntries
+    _operators: OperatorCommands
 
     def attach_lease(
         self, id_: LeaseId, *, kind: LeaseKind, term: int, holder: object, now: float, epoch: int = 0

@@ -3,6 +3,7 @@
 When two replicas claim the same lease, ``write_conflicts.py`` decides which one keeps it.
 """
 
+import dataclasses
 from collections.abc import Iterable
 from enum import StrEnum
 from typing import Final
@@ -47,6 +48,7 @@ class ReplicationResult(StrEnum):
     """The instance has just been deregistered, so the origin is expected to end the lease too."""
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ReplicatedWriteCommands:
     """Keeps this replica's copies of leases in step with their owners.
 
@@ -58,29 +60,16 @@ class ReplicatedWriteCommands:
     replicas disagree.
     """
 
-    def __init__(
-        self,
-        events: list[Event],
-        groups: EntryGroups,
-        pods: EndedPods,
-        ended_leases: EndedLeases,
-        pending_writes: PendingWrites,
-        entries: EntryTable,
-        leases: LeaseTable,
-        superseded: SupersededEntries,
-        operators: OperatorCommands,
-        single_entries: SingleEntryCommands,
-    ) -> None:
-        self._events = events
-        self._groups = groups
-        self._pods = pods
-        self._ended_leases = ended_leases
-        self._pending_writes = pending_writes
-        self._entries = entries
-        self._leases = leases
-        self._superseded = superseded
-        self._operators = operators
-        self._single_entries = single_entries
+    _events: list[Event]
+    _groups: EntryGroups
+    _pods: EndedPods
+    _ended_leases: EndedLeases
+    _pending_writes: PendingWrites
+    _entries: EntryTable
+    _leases: LeaseTable
+    _superseded: SupersededEntries
+    _operators: OperatorCommands
+    _single_entries: SingleEntryCommands
 
     def apply_lease_writes(
         self, writes: Iterable[LeaseWrite], *, origin: int, now: float

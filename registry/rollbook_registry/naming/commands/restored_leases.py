@@ -1,5 +1,6 @@
 """Commands that restore leases from a snapshot or from a peer's copy of the catalog after a restart."""
 
+import dataclasses
 from collections.abc import Iterable
 
 from rollbook.model.identifiers import LeaseId
@@ -16,28 +17,17 @@ from rollbook_registry.naming.state.lease_table import LeaseTable
 from rollbook_registry.naming.state.pending_writes import PendingWrites
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RestoreCommands:
-    def __init__(
-        self,
-        timings: ExpiryTimings,
-        events: list[Event],
-        pods: EndedPods,
-        pending_writes: PendingWrites,
-        entries: EntryTable,
-        leases: LeaseTable,
-        operators: OperatorCommands,
-        single_entries: SingleEntryCommands,
-        pod_removal: PodRemovalCommands,
-    ) -> None:
-        self._timings = timings
-        self._events = events
-        self._pods = pods
-        self._pending_writes = pending_writes
-        self._entries = entries
-        self._leases = leases
-        self._operators = operators
-        self._single_entries = single_entries
-        self._pod_removal = pod_removal
+    _timings: ExpiryTimings
+    _events: list[Event]
+    _pods: EndedPods
+    _pending_writes: PendingWrites
+    _entries: EntryTable
+    _leases: LeaseTable
+    _operators: OperatorCommands
+    _single_entries: SingleEntryCommands
+    _pod_removal: PodRemovalCommands
 
     def restore_leases(
         self, writes: Iterable[tuple[int, LeaseWrite]], pods: Iterable[PodRecord], now: float

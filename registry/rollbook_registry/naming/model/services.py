@@ -37,30 +37,20 @@ _MAX_PARENTS: Final = 8
 """Limits the memory that a name with many dots uses in the index for DNS."""
 
 
-class ServiceTotals:
+class ServiceTotals(msgspec.Struct, gc=False, eq=False):
     """Totals across all services, used to enforce quotas.
 
     ``ownerless`` counts the instances that do not belong to a pod. ``podless_services`` counts the services
     in which no instance belongs to a pod.
     """
 
-    __slots__ = (
-        "last_metadata",
-        "last_metadata_size",
-        "metadata",
-        "ownerless",
-        "ownerless_metadata",
-        "podless_services",
-    )
-
-    def __init__(self) -> None:
-        self.metadata = 0
-        self.ownerless = 0
-        self.ownerless_metadata = 0
-        self.podless_services = 0
-        # Cache the size of the last metadata seen, because consecutive instances often share one dictionary.
-        self.last_metadata: dict[str, str] = {}
-        self.last_metadata_size = 0
+    metadata: int = 0
+    ownerless: int = 0
+    ownerless_metadata: int = 0
+    podless_services: int = 0
+    # Cache the size of the last metadata seen, because consecutive instances often share one dictionary.
+    last_metadata: dict[str, str] = {}
+    last_metadata_size: int = 0
 
 
 class NamespaceCounts(msgspec.Struct, gc=False):

@@ -1,5 +1,6 @@
 """The operations that add, change, and remove the entries of leases."""
 
+import dataclasses
 import sys
 from typing import Final
 
@@ -20,6 +21,7 @@ _NOT_ENDED_REASONS: Final = {EventReason.HIDDEN, EventReason.RESTORED}
 """Removal reasons after which the instance may still exist, so its heartbeats are not rejected as late."""
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class EntryTable:
     """Keeps each entry in its lease and in its group at the same time.
 
@@ -33,21 +35,14 @@ class EntryTable:
     synchronized clocks.
     """
 
-    def __init__(
-        self,
-        timings: ExpiryTimings,
-        events: list[Event],
-        groups: EntryGroups,
-        ended_leases: EndedLeases,
-        pending_writes: PendingWrites,
-        shared_networks: SharedNetworks,
-    ) -> None:
-        self.shared_networks = shared_networks
-        self._timings = timings
-        self._events = events
-        self._groups = groups
-        self._ended_leases = ended_leases
-        self._pending_writes = pending_writes
+    _timings: ExpiryTimings
+    _events: list[Event]
+    _groups: EntryGroups
+    _ended_leases: EndedLeases
+    _pending_writes: PendingWrites
+    shared_networks: SharedNetworks
+
+    def __post_init__(self) -> None:
         self.interner = EntryInterner()
         self.awaiting_successor: dict[tuple[LeaseId, EntryRef], LeaseEntry] = {}
         """Entries that their replica has removed, kept as orphans until their replacements arrive."""

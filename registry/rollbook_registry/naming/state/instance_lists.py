@@ -1,5 +1,6 @@
 """Publishes merged instances to their services' instance lists, and removes services that stay empty."""
 
+import dataclasses
 from collections.abc import Sequence
 
 from rollbook.model import Instance
@@ -20,6 +21,7 @@ from rollbook_registry.naming.state.entry_groups import EntryGroups
 from rollbook_registry.naming.state.pod_instances import follow_pod
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class InstanceLists:
     """Turns the results of merging into new versions of services.
 
@@ -28,19 +30,13 @@ class InstanceLists:
     is removed and created again therefore never repeats a version that a subscriber may still have.
     """
 
-    def __init__(
-        self,
-        timings: ExpiryTimings,
-        events: list[Event],
-        services: ServiceIndex,
-        groups: EntryGroups,
-        durable_records: DurableRecords,
-    ) -> None:
-        self._timings = timings
-        self._events = events
-        self._services = services
-        self._groups = groups
-        self._durable_records = durable_records
+    _timings: ExpiryTimings
+    _events: list[Event]
+    _services: ServiceIndex
+    _groups: EntryGroups
+    _durable_records: DurableRecords
+
+    def __post_init__(self) -> None:
         self.new_groups: dict[GroupKey, ListedInstances] = {}
         """Groups that a fast path has created and merged during the current command."""
         self.last_version = 0

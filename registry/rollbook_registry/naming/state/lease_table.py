@@ -1,5 +1,6 @@
 """The index of leases, and the operations that start, take over, renew, and end a lease."""
 
+import dataclasses
 from collections.abc import Iterable, Iterator
 from itertools import batched
 
@@ -28,6 +29,7 @@ from rollbook_registry.naming.state.instance_lists import InstanceLists
 from rollbook_registry.naming.state.pending_writes import PendingWrites
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class LeaseTable:
     """Owns every lease that this replica knows, including the copies of other replicas' leases.
 
@@ -42,23 +44,15 @@ class LeaseTable:
     command, and a command that changes many entries of a service produces only one new version.
     """
 
-    def __init__(
-        self,
-        ordinal: int,
-        events: list[Event],
-        groups: EntryGroups,
-        ended_leases: EndedLeases,
-        pending_writes: PendingWrites,
-        instance_lists: InstanceLists,
-        entries: EntryTable,
-    ) -> None:
-        self._events = events
-        self._groups = groups
-        self._ended_leases = ended_leases
-        self._pending_writes = pending_writes
-        self._instance_lists = instance_lists
-        self._entries = entries
-        self.ordinal = ordinal
+    ordinal: int
+    _events: list[Event]
+    _groups: EntryGroups
+    _ended_leases: EndedLeases
+    _pending_writes: PendingWrites
+    _instance_lists: InstanceLists
+    _entries: EntryTable
+
+    def __post_init__(self) -> None:
         self.by_id: dict[LeaseId, Lease] = {}
         self._operator_ids: list[LeaseId] = []
 

@@ -8,6 +8,7 @@ between. `EtcdCommitter` repeats the writes whose preconditions rule that out.
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import AsyncIterator, Callable
 from http import HTTPStatus
 from typing import Any, Final, Self
@@ -74,12 +75,10 @@ class ResponseTooLargeError(EtcdError):
     pass
 
 
+@dataclasses.dataclass(slots=True, eq=False)
 class WriteProgress:
-    __slots__ = ("committed", "sent")
-
-    def __init__(self) -> None:
-        self.sent = False
-        self.committed = False
+    sent: bool = False
+    committed: bool = False
 
 
 class EtcdClient:

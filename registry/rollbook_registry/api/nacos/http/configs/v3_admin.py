@@ -1,5 +1,6 @@
 """The Nacos 3 management calls for configurations that differ from their v1 equivalents."""
 
+import dataclasses
 from typing import Any, Final
 
 import msgspec
@@ -35,18 +36,12 @@ class CloneItemV3(CloneItem):
     group: str = msgspec.field(name="targetGroupName", default="")
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ConfigAdminHandlers:
-    def __init__(
-        self,
-        center: ConfigCenter,
-        configs: ConfigHandlers,
-        search: ConfigSearchHandlers,
-        transfer: ConfigTransferHandlers,
-    ) -> None:
-        self._center = center
-        self._configs = configs
-        self._search = search
-        self._transfer = transfer
+    _center: ConfigCenter
+    _configs: ConfigHandlers
+    _search: ConfigSearchHandlers
+    _transfer: ConfigTransferHandlers
 
     async def delete_selected(self, request: RequestContext) -> Any:
         return (await self._transfer.delete_selected(request))["data"]
