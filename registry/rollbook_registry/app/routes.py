@@ -17,7 +17,6 @@ from rollbook_registry.api.http.configs.rollouts import RolloutsApi
 from rollbook_registry.api.http.configs.search import ConfigSearchApi
 from rollbook_registry.api.http.installation import InstallationApi
 from rollbook_registry.api.http.metrics_and_probes import MonitoringApi
-from rollbook_registry.api.http.records.authorization import RecordAuthorizer
 from rollbook_registry.api.http.records.namespaces import NamespacesApi
 from rollbook_registry.api.http.records.overrides import OverridesApi
 from rollbook_registry.api.http.records.persistent_instances import PersistentInstancesApi
@@ -40,16 +39,15 @@ lazy from rollbook_registry.replication.replicator import Replication
 
 def make_api_routes(parts: RegistryComponents, replication: Replication | None) -> list[Route]:
     """Return the routes of the native API, with the checks of service permissions."""
-    authorizer = RecordAuthorizer(parts.api, parts.service_access)
     records, writer = parts.record_service, parts.record_writer
-    persistent = PersistentInstancesApi(parts.api, authorizer, records, writer)
+    persistent = PersistentInstancesApi(parts.api, records, writer)
     monitoring = MonitoringApi(parts.metrics, parts.availability, replication, is_healthy=parts.is_healthy)
     declared = collect_routes(
         InstancesApi(parts.api, persistent, parts.long_polls),
         persistent,
-        OverridesApi(parts.api, authorizer, records, writer.overrides),
-        ServiceSettingsApi(parts.api, authorizer, records, writer),
-        NamespacesApi(parts.api, authorizer, records, writer, parts.configs),
+        OverridesApi(parts.api, records, writer),
+        ServiceSettingsApi(parts.api, records, writer),
+        NamespacesApi(parts.api, records, writer, parts.configs),
         QuotaCheckApi(parts.record_writer),
         RolesApi(
             parts.roles,

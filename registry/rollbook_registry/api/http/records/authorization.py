@@ -6,20 +6,13 @@ from rollbook.model.records import EPOCH_HEADER, KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 
 class RecordAuthorizer:
-    def __init__(self, context: ApiContext, access: ServiceAccess) -> None:
+    def __init__(self, context: ApiContext) -> None:
         self._namespace_rules = context.settings.namespace_rules
         self._records = context.registry.catalog.durable_records
-        self._access = access
-
-    async def authorize_administrator(self, request: ApiRequest, action: str) -> None:
-        permissions.check_is_administrator(await request.authenticate(), action)
-
-    async def authorize_namespace(self, request: ApiRequest) -> None:
-        permissions.check_can_manage_namespaces(await request.authenticate())
+        self._access = context.service_access
 
     async def authorize_offline(self, request: ApiRequest, ref: EntryRef) -> None:
         identity = await request.authenticate()

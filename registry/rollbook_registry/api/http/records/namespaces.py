@@ -14,7 +14,7 @@ from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody
-from rollbook_registry.api.http.records.authorization import RecordAuthorizer
+from rollbook_registry.api.http.records.record_api import RecordApi
 from rollbook_registry.api.http.records.route_builders import Description, read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
 from rollbook_registry.api.serving.middleware import make_json_response
@@ -22,6 +22,7 @@ from rollbook_registry.api.serving.readable_namespaces import find_readable_name
 from rollbook_registry.api.serving.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, ClientIdentity
+from rollbook_registry.auth.core.permissions import check_can_manage_namespaces
 from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.naming.model.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
@@ -55,25 +56,16 @@ async def _identify_reader(request: ApiRequest) -> ClientIdentity:
         return ANONYMOUS_CLIENT
 
 
-class NamespacesApi:
+class NamespacesApi(RecordApi):
     """Serves the namespace routes. Handler docstrings are published in ``/openapi.json``."""
 
     def __init__(
-        self,
-        context: ApiContext,
-        authorizer: RecordAuthorizer,
-        record_service: RecordService,
-        record_writer: RecordWriter,
-        configs: ConfigCenter,
+        self, context: ApiContext, record_service: RecordService, writer: RecordWriter, configs: ConfigCenter
     ) -> None:
+        super().__init__(context, record_service, writer)
         self._configs = configs
         self._settings = context.settings
         self._service_access = context.service_access
-        self._registry = context.registry
-        self._records = context.registry.catalog.durable_records
-        self._authorizer = authorizer
-        self._record_service = record_service
-        self._record_writer = record_writer
 
     @read_route(
         "/namespaces",
@@ -125,7 +117,6 @@ class NamespacesApi:
     @write_route(
         "PUT",
         "/namespaces/{namespace}",
-        "set_namespace",
         NamespaceShown,
         "The namespace record was saved.",
         body=RequestBody(
@@ -138,7 +129,7 @@ class NamespacesApi:
         With `If-Match`, the record is replaced only if its `etag` in the list of namespaces matches. With
         `If-None-Match: *`, an existing record is never replaced.
         """
-        await self._authorizer.authorize_namespace(request)
+        check_can_manage_namespaces(await request.authenticate())
         namespace = values[parameters.NAMESPACE_IN_PATH]
         wanted = await request.read_json(NamespaceBody)
         fields: dict[str, Any] = msgspec.structs.asdict(wanted) | {"made_by": ""}
@@ -153,7 +144,6 @@ class NamespacesApi:
     @write_route(
         "DELETE",
         "/namespaces/{namespace}",
-        "delete_namespace",
         None,
         "The namespace record was deleted.",
         "not_found",
@@ -164,7 +154,7 @@ class NamespacesApi:
         The services and configurations in the namespace are not affected. With `If-Match`, the record is
         deleted only if its current ETag matches.
         """
-        await self._authorizer.authorize_namespace(request)
+        check_can_manage_namespaces(await request.authenticate())
         namespace = values[parameters.NAMESPACE_IN_PATH]
         self._record_service.check_records_known()
         if namespace not in self._records.namespaces:

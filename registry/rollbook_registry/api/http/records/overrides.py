@@ -6,30 +6,27 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model import EntryRef, Instance
+from rollbook.model import EntryRef
 from rollbook.model.limits import MAX_BODY_BYTES, check_length
 from rollbook.model.records import NACOS_OVERRIDE_REASON, check_override
 from rollbook_common.api.memberships import Memberships
 from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
 from rollbook_common.program.pacing import run_paced
-from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body, describe_limits
 from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody, RouteParameter
-from rollbook_registry.api.http.records.authorization import RecordAuthorizer
+from rollbook_registry.api.http.records.record_api import RecordApi
 from rollbook_registry.api.http.records.route_builders import Description, Metadata, read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter, read_precondition
 from rollbook_registry.auth.core.service_roles import Redactor
-from rollbook_registry.discovery.override_writer import OverrideWriter
 from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.naming.reports.explanations import find_listed_instance
 from rollbook_registry.naming.reports.memberships import find_memberships
 from rollbook_registry.naming.state.effective_overrides import find_override_to_edit, is_in_effect
 from rollbook_registry.naming.state.pod_ownership import get_overridden_pod
 from rollbook_registry.storage.core.preconditions import compute_etag
-from rollbook_registry.storage.record_service import RecordService
 
 type _Weight = Annotated[float, msgspec.Meta(extra_json_schema=schemas.WEIGHT)]
 
@@ -75,21 +72,8 @@ _OVERRIDE_NOT_EMPTY: Final = {
 }
 
 
-class OverridesApi:
+class OverridesApi(RecordApi):
     """Serves the override routes. Handler docstrings are published in ``/openapi.json``."""
-
-    def __init__(
-        self,
-        context: ApiContext,
-        authorizer: RecordAuthorizer,
-        record_service: RecordService,
-        override_writer: OverrideWriter,
-    ) -> None:
-        self._registry = context.registry
-        self._records = context.registry.catalog.durable_records
-        self._authorizer = authorizer
-        self._record_service = record_service
-        self._override_writer = override_writer
 
     @read_route(
         "/overrides",
@@ -162,7 +146,6 @@ class OverridesApi:
     @write_route(
         "PUT",
         "/services/{service}/instances/{key}/override",
-        "set_override",
         OverrideShown,
         "The override was saved.",
         "pod_gone",
@@ -198,14 +181,13 @@ class OverridesApi:
         override = Override(**msgspec.structs.asdict(wanted))
         check_override(override)
         precondition = await read_precondition(request, ref.service_key)
-        self._override_writer.check_native_override(ref, override)
-        await self._override_writer.write_override(ref, override, precondition=precondition)
+        self._record_writer.overrides.check_native_override(ref, override)
+        await self._record_writer.overrides.write_override(ref, override, precondition=precondition)
         return self._make_override_response(ref)
 
     @write_route(
         "DELETE",
         "/services/{service}/instances/{key}/override",
-        "delete_override",
         None,
         "The override was deleted, and the registered values apply again.",
         "not_found",
@@ -223,14 +205,13 @@ class OverridesApi:
         await self._authorizer.authorize_service(request, "delete an override", ref.service_key, ref.owner)
         self._record_service.check_records_known()
         precondition = await read_precondition(request, ref.service_key)
-        if not await self._override_writer.delete_override(ref, precondition=precondition):
+        if not await self._record_writer.overrides.delete_override(ref, precondition=precondition):
             raise _make_missing_error(ref)
         return web.Response(status=204)
 
     @write_route(
         "POST",
         "/services/{service}/instances/{key}/offline",
-        "offline",
         OverrideShown,
         "The instance is offline.",
         "pod_gone",
@@ -242,6 +223,7 @@ class OverridesApi:
             required=False,
             example={"reason": "disk swap"},
         ),
+        operation_id="offline",
     )
     async def take_offline(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Take an instance offline.
@@ -254,8 +236,8 @@ class OverridesApi:
         body = await request.read_limited(MAX_BODY_BYTES, describe_limits(ReasonBody))
         reason = _drop_nacos_mark(decode_json_body(body, ReasonBody).reason) if body else ""
         check_length(reason, "reason")
-        self._override_writer.check_native_override(ref, Override(enabled=False))
-        await self._override_writer.update_override(
+        self._record_writer.overrides.check_native_override(ref, Override(enabled=False))
+        await self._record_writer.overrides.update_override(
             ref, lambda known: msgspec.structs.replace(known, enabled=False, reason=reason)
         )
         return self._make_override_response(ref)
@@ -263,9 +245,9 @@ class OverridesApi:
     @write_route(
         "POST",
         "/services/{service}/instances/{key}/online",
-        "online",
         None,
         "The instance is no longer marked offline.",
+        operation_id="online",
     )
     async def take_online(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Bring an instance back online.
@@ -275,27 +257,23 @@ class OverridesApi:
         """
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_offline(request, ref)
-        await self._override_writer.bring_online(ref)
+        await self._record_writer.overrides.bring_online(ref)
         return web.Response(status=204)
-
-    def _find_instance(self, ref: EntryRef) -> Instance | None:
-        return find_listed_instance(self._registry.catalog, ref)
 
     def _make_override_response(
         self, ref: EntryRef, redact: Redactor = lambda _, value: value, *, with_author: bool = True
     ) -> web.Response:
         stored = self._records.overrides.get(ref)
         effective = find_override_to_edit(self._registry.catalog.groups, self._records, ref, stored)
-        source = self._override_writer.find_etag_source(ref, stored)
+        source = self._record_writer.overrides.find_etag_source(ref, stored)
         if source is None:
             raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
         # Omit values that do not apply to the current pod. Otherwise, a client that edits the override would
         # apply them to that pod.
         shown = _present_override(effective or Override(), with_author=with_author)
+        instance = find_listed_instance(self._registry.catalog, ref)
         return make_json_response(
-            redact(
-                ref.service_key, OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref))
-            ),
+            redact(ref.service_key, OverrideShown(key=ref.key, override=shown, instance=instance)),
             headers={"ETag": compute_etag(redact(ref.service_key, source))},
         )
 

@@ -9,39 +9,24 @@ from rollbook.errors import Problem
 from rollbook.model import EntryRef, Instance
 from rollbook.model.records import PersistentInstance
 from rollbook_common.api.responses import PersistentInstanceListed, PersistentInstances
-from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.route_types import ParameterValues
-from rollbook_registry.api.http.records.authorization import RecordAuthorizer
+from rollbook_registry.api.http.records.record_api import RecordApi
 from rollbook_registry.api.http.records.route_builders import read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
 from rollbook_registry.api.serving.service_access import find_service_filter, read_precondition
 from rollbook_registry.auth.audit import present_record
-from rollbook_registry.discovery.record_writer import RecordWriter
+from rollbook_registry.auth.core.permissions import check_is_administrator
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
 from rollbook_registry.naming.state.effective_overrides import find_counterparts_to_delete
 from rollbook_registry.storage.core.preconditions import compute_etag
 from rollbook_registry.storage.core.record_kind import RecordChange
-from rollbook_registry.storage.record_service import RecordService
 
 
-class PersistentInstancesApi:
+class PersistentInstancesApi(RecordApi):
     """Serves the persistent instance routes. Handler docstrings are published in ``/openapi.json``."""
-
-    def __init__(
-        self,
-        context: ApiContext,
-        authorizer: RecordAuthorizer,
-        record_service: RecordService,
-        record_writer: RecordWriter,
-    ) -> None:
-        self._registry = context.registry
-        self._records = context.registry.catalog.durable_records
-        self._authorizer = authorizer
-        self._record_service = record_service
-        self._record_writer = record_writer
 
     @read_route(
         "/persistent-instances",
@@ -76,7 +61,6 @@ class PersistentInstancesApi:
     @write_route(
         "DELETE",
         "/services/{service}/instances/{key}/definition",
-        "delete_instance_record",
         None,
         "The persistent instance was deleted.",
         "unknown_instance",
@@ -126,7 +110,7 @@ class PersistentInstancesApi:
 
     async def force_remove_instance(self, request: ApiRequest, ref: EntryRef) -> bool:
         """Remove all entries and durable records of an instance, and return whether any existed."""
-        await self._authorizer.authorize_administrator(request, "force-remove an instance")
+        check_is_administrator(await request.authenticate(), "force-remove an instance")
         # Catch up with the store to find records that other replicas wrote. Ignore the result, so that an
         # instance without durable records can be removed even while the store is unavailable.
         await self._record_service.confirm_current()

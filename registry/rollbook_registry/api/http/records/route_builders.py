@@ -53,11 +53,11 @@ def read_route[H: HandlerMethod](
 def write_route[H: HandlerMethod](
     method: str,
     path: str,
-    operation_id: str,
     response: Any,
     description: str,
     *errors: str,
     body: RequestBody | None = None,
+    operation_id: str = "",
 ) -> Callable[[H], H]:
     status = 204 if response is None else 200
     if method in {"PUT", "DELETE"}:

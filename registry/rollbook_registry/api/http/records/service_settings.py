@@ -18,19 +18,17 @@ from rollbook.model.records import (
     check_service_settings,
 )
 from rollbook.model.traffic_split import MAX_SUBSETS, Subset
-from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest
 from rollbook_registry.api.declarations.route_types import ParameterValues, RequestBody
-from rollbook_registry.api.http.records.authorization import RecordAuthorizer, is_operator_request
+from rollbook_registry.api.http.records.authorization import is_operator_request
+from rollbook_registry.api.http.records.record_api import RecordApi
 from rollbook_registry.api.http.records.route_builders import Metadata, read_route, write_route
 from rollbook_registry.api.serving.json_stream import make_list_response
 from rollbook_registry.api.serving.middleware import make_json_response
 from rollbook_registry.api.serving.service_access import find_service_filter, read_precondition
 from rollbook_registry.auth.audit import present_record
-from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.storage.core.preconditions import compute_etag
-from rollbook_registry.storage.record_service import RecordService
 
 type _Share = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": 1})]
 
@@ -90,20 +88,8 @@ class SettingsBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     made_by: str = ""
 
 
-class ServiceSettingsApi:
+class ServiceSettingsApi(RecordApi):
     """Serves the service settings routes. Handler docstrings are published in ``/openapi.json``."""
-
-    def __init__(
-        self,
-        context: ApiContext,
-        authorizer: RecordAuthorizer,
-        record_service: RecordService,
-        record_writer: RecordWriter,
-    ) -> None:
-        self._records = context.registry.catalog.durable_records
-        self._authorizer = authorizer
-        self._record_service = record_service
-        self._record_writer = record_writer
 
     @read_route(
         "/settings",
@@ -148,7 +134,6 @@ class ServiceSettingsApi:
     @write_route(
         "PUT",
         "/services/{service}/settings",
-        "set_settings",
         ServiceSettings,
         "The settings were saved.",
         "limit_reached",
@@ -184,7 +169,6 @@ class ServiceSettingsApi:
     @write_route(
         "DELETE",
         "/services/{service}/settings",
-        "delete_settings",
         None,
         "The settings were deleted, and the defaults apply again.",
         "not_found",
