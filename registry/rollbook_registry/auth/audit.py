@@ -54,7 +54,6 @@ def audit(
     Args:
         action: What the client did, such as ``login``. An action has the same name on every API.
         identity: The authenticated client. After a failed login, the client is still anonymous.
-        address: The client's IP address.
         target: The name of the affected object. It is logged as ``object``.
         result: ``unchanged`` if a successful request had no effect, ``denied`` for missing credentials or
             permissions, and ``failed`` for any other error.

@@ -119,7 +119,6 @@ class RoleRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     """A role, which gives a set of clients access to configurations and services.
 
     Attributes:
-        users: The usernames that have the role.
         service_accounts: The service accounts that have the role, as ``namespace/name``.
         kubernetes_namespaces: The Kubernetes namespaces whose pods have the role. ``*`` is a wildcard.
         anonymous: Whether all clients have the role, including unauthenticated clients.

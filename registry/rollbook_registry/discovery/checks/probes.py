@@ -60,7 +60,6 @@ class Prober:
     An HTTP check passes if the status is between 200 and 399. Redirects are not followed.
 
     Args:
-        address_filter: Decides which addresses may be probed.
         resolve: Returns the addresses of a host name. Defaults to the system resolver.
         tls_context: Returns the TLS context for HTTPS checks. By default, any certificate is accepted.
     """

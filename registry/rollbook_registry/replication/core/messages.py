@@ -163,7 +163,6 @@ class PeerPing(PeerMessage, frozen=True, kw_only=True, tag="ping"):
         pods: A digest of the sender's terminating and fenced pods.
         time: The sender's hybrid time in milliseconds.
         store: The sender's position in etcd, if it has one to compare.
-        load: The sender's clients.
         overloaded_ports: The ports on which the sender has recently turned clients away.
     """
 

@@ -79,8 +79,6 @@ class EtcdCommitter:
         """Commit a batch and wait until the sink has received it. The caller is responsible for the timeout.
 
         Args:
-            changes: See `RecordStore.write_batch`.
-            expect: See `RecordStore.write_batch`.
             progress: Updated to show how far the write got, even after an error or cancellation.
 
         Raises:

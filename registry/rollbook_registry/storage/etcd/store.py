@@ -80,8 +80,6 @@ class EtcdStore(RecordStore):
     """A record store backed by etcd.
 
     Args:
-        access: The endpoints and credentials.
-        prefix: The prefix for all keys.
         directory: The directory for the local copy, or ``None`` to keep no copy.
         timeout: The overall timeout for a read or write, in seconds.
         answer_timeout: The timeout for a request to a single member, in seconds.

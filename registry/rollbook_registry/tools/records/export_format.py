@@ -84,7 +84,6 @@ class ExportReader:
     """Reads an export or a handwritten file line by line, in any encoding that `decode_text` recognizes.
 
     Args:
-        stream: The input.
         keep_unreadable: Accept records that this version cannot parse or would reject.
         keys: The keys for encrypted values.
         requires_keys: Fail if a value's key is missing, instead of returning that value encrypted.

@@ -34,8 +34,6 @@ def plan_import(
     """Compute the changes needed to import records into a store. The values can also be digests.
 
     Args:
-        wanted: The records to import.
-        existing: The records currently in the store.
         overwrite: Overwrite existing records that have the same key.
         replace: Overwrite existing records, and delete all records that are not in ``wanted``.
         is_same: Returns whether two different values of a key are equivalent.

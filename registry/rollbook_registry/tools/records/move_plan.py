@@ -55,8 +55,6 @@ def infer_ancestry(
     """Infer the ancestry of a database that has no baseline.
 
     Args:
-        file: The records in the database.
-        etcd: The records in etcd.
         moved: The records in the database that an earlier move renamed, if there is one.
         used_etcd: Whether a registry has kept a local copy of etcd in the same directory.
     """

@@ -222,8 +222,6 @@ _ETAG: Final = {"ETag": "A hash of the role. Send it in `If-Match` to make a wri
 
 
 class RolesApi:
-    """Serves the role and permission routes. Handler docstrings are published in ``/openapi.json``."""
-
     def __init__(
         self,
         role_service: RoleService,

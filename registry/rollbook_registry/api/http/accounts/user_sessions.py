@@ -42,8 +42,6 @@ FORCE: Final = make_boolean_parameter(
 
 
 class UserSessionsApi:
-    """Serves the routes that log a person out. Handler docstrings are published in ``/openapi.json``."""
-
     def __init__(self, sessions: SessionService, logins: LoginService) -> None:
         self._logins = logins
         self._sessions = sessions

@@ -66,8 +66,6 @@ USERNAME: Final = RouteParameter(
 
 
 class UsersApi:
-    """Serves the user routes. Handler docstrings are published in ``/openapi.json``."""
-
     def __init__(self, users: UserService, roles: RoleService) -> None:
         self._roles = roles
         self._users = users

@@ -81,8 +81,6 @@ async def collect_deliveries(center: ConfigCenter, replication: Replication | No
 
 
 class ConfigClientsApi:
-    """Serves the client lists. The handlers' docstrings are published in ``/openapi.json``."""
-
     def __init__(
         self, center: ConfigCenter, registry: Registry, usage: ServiceUsage, replication: Replication | None
     ) -> None:

@@ -186,8 +186,6 @@ REPLACED_MD5: Final[RouteParameter[str | None]] = RouteParameter(
 
 
 class ConfigVersionsApi:
-    """Serves the history and gray release routes. Handler docstrings are published in ``/openapi.json``."""
-
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
         self._history = HistoryReader(center.catalog)

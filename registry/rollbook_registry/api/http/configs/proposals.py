@@ -40,8 +40,6 @@ BETA_VERSION: Final = make_integer_parameter(
 
 
 class ProposalsApi:
-    """Serves the proposal routes. Handler docstrings are published in ``/openapi.json``."""
-
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
 

@@ -242,8 +242,6 @@ class LongPollListener(ConfigListener):
 
 
 class ConfigsApi:
-    """Serves the main configuration routes. Handler docstrings are published in ``/openapi.json``."""
-
     def __init__(self, center: ConfigCenter, long_polls: LongPolls) -> None:
         self._center = center
         self._long_polls = long_polls

@@ -41,8 +41,6 @@ _AUDIT_ACTIONS: Final = {
 
 
 class RolloutsApi:
-    """Serves the rollout routes. Handler docstrings are published in ``/openapi.json``."""
-
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
 

@@ -57,8 +57,6 @@ async def _identify_reader(request: ApiRequest) -> ClientIdentity:
 
 
 class NamespacesApi(RecordApi):
-    """Serves the namespace routes. Handler docstrings are published in ``/openapi.json``."""
-
     def __init__(
         self, context: ApiContext, record_service: RecordService, writer: RecordWriter, configs: ConfigCenter
     ) -> None:

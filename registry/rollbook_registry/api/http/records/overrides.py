@@ -73,8 +73,6 @@ _OVERRIDE_NOT_EMPTY: Final = {
 
 
 class OverridesApi(RecordApi):
-    """Serves the override routes. Handler docstrings are published in ``/openapi.json``."""
-
     @read_route(
         "/overrides",
         "overrides",

@@ -26,8 +26,6 @@ from rollbook_registry.storage.core.record_kind import RecordChange
 
 
 class PersistentInstancesApi(RecordApi):
-    """Serves the persistent instance routes. Handler docstrings are published in ``/openapi.json``."""
-
     @read_route(
         "/persistent-instances",
         "persistent_instances",

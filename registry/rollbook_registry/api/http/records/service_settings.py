@@ -89,8 +89,6 @@ class SettingsBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class ServiceSettingsApi(RecordApi):
-    """Serves the service settings routes. Handler docstrings are published in ``/openapi.json``."""
-
     @read_route(
         "/settings",
         "all_settings",

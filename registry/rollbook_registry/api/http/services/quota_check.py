@@ -100,8 +100,6 @@ _EXAMPLE: Final = {"instances": [{"service": "db", "ip": "10.0.0.7", "port": 543
 
 
 class QuotaCheckApi:
-    """Serves ``POST /quotas/check``. The handler's docstring is published in ``/openapi.json``."""
-
     def __init__(self, record_writer: RecordWriter) -> None:
         self._record_writer = record_writer
 

@@ -143,7 +143,6 @@ def encode_range_request(
         revision: The revision to read, or 0 for the current revision.
         limit: The maximum number of records to return, or 0 for no limit.
         min_mod_revision: Skip records that were last modified before this revision.
-        keys_only: Return keys without their values.
     """
     return msgspec.json.encode(
         {
