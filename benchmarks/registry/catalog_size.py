@@ -101,7 +101,7 @@ def _make_expiry(catalog: Catalog, timer_wheel: TimerWheel[LeaseId]) -> LeaseExp
 
 def _drain(catalog: Catalog, expiry: LeaseExpiry) -> None:
     """Process the catalog's events as the registry does."""
-    for event in catalog.take_events():
+    for event in catalog.take_combined_events():
         if isinstance(event, LeaseDeadline):
             expiry.schedule_lease_check(event)
         elif isinstance(event, LeaseChanged):
@@ -189,7 +189,7 @@ def _check_renewed_leases(measured: MeasuredCatalog, count: int) -> float:
         began = time.process_time()
         list(expiry.expiry_steps(turn * TICK))
         took += time.process_time() - began
-        measured.catalog.take_events()
+        measured.catalog.take_combined_events()
     return took
 
 

@@ -96,7 +96,7 @@ def _make_catalog(per_lease: int) -> Catalog:
         catalog.registrations.attach_lease(id_, kind=LeaseKind.SESSION, term=0, holder=catalog, now=0.0)
         entries = [_entry(lease * per_lease + n) for n in range(per_lease)]
         catalog.registrations.register_entries(id_, entries, 0.0)
-        catalog.take_events()
+        catalog.take_combined_events()
     return catalog
 
 

@@ -6,7 +6,7 @@ from typing import Final
 from rollbook.model import EntryRef, Instance
 from rollbook.model.identifiers import LeaseId, format_instance_key
 from rollbook.model.records import Override
-from rollbook_common.program.pausable_computations import Steps, finish_steps
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.naming.commands.http_instances import HttpInstanceCommands
 from rollbook_registry.naming.commands.operator_leases import OperatorCommands
 from rollbook_registry.naming.commands.orphaned_leases import OrphanCommands
@@ -18,7 +18,7 @@ from rollbook_registry.naming.commands.replicated_writes import ReplicatedWriteC
 from rollbook_registry.naming.commands.restored_leases import RestoreCommands
 from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
 from rollbook_registry.naming.expiry import ExpiryCommands
-from rollbook_registry.naming.model.events import Event, InstanceRegistered
+from rollbook_registry.naming.model.events import Event
 from rollbook_registry.naming.model.fencing import EndedPods
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import Lease
@@ -51,8 +51,8 @@ class Catalog:
     rejected registration has no effect.
 
     The catalog notifies nobody. Commands receive the current time from a clock that excludes process stalls,
-    and they queue events, which the caller must collect after each command with :meth:`take_combined_events`
-    or :meth:`take_events`. This lets a simulation drive the same code as the server.
+    and they queue events, which the caller must collect after each command with :meth:`take_combined_events`.
+    This lets a simulation drive the same code as the server.
     """
 
     def __init__(
@@ -163,13 +163,6 @@ class Catalog:
         self.get_service = self.services.get
         self.get_lease: Callable[[LeaseId], Lease | None] = self.leases.by_id.get
 
-    def take_events(self) -> list[Event]:
-        """Return and clear the queued events, splitting each :class:`InstanceRegistered` into its parts."""
-        events: list[Event] = []
-        for event in self.take_combined_events():
-            events += event.split_event() if isinstance(event, InstanceRegistered) else (event,)
-        return events
-
     def take_combined_events(self) -> list[Event]:
         if not self._events:  # most heartbeats emit no events
             return []
@@ -207,9 +200,6 @@ class Catalog:
 
     def find_override(self, ref: EntryRef) -> Override | None:
         return find_override(self.groups, self.durable_records, ref)
-
-    def clean_up(self, now: float) -> None:
-        finish_steps(self.clean_up_in_steps(now))
 
     def clean_up_in_steps(self, now: float) -> Steps[None]:
         """Discard ended leases, fences, and empty services whose retention period has passed."""

@@ -4,8 +4,10 @@ import random
 from typing import Any
 
 import msgspec
+from tests.support.registry.events import take_events
 
 from rollbook.clock import StallAwareClock
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 from rollbook_registry.naming.expiry import LeaseExpiry
@@ -99,7 +101,7 @@ class Process:
     def process_events(self, now: float) -> None:
         node = self.node
         changed: list[ServiceChanged] = []
-        while events := self.catalog.take_events():
+        while events := take_events(self.catalog):
             writes, pods = [], []
             for event in events:
                 if isinstance(event, LeaseDeadline):
@@ -247,7 +249,7 @@ class Node:
         process.distro.run_timers(now)
         if now - process.swept >= 10.0:
             process.swept = now
-            process.catalog.clean_up(now)
+            finish_steps(process.catalog.clean_up_in_steps(now))
         if now - process.snapshot_at >= SNAPSHOT_INTERVAL and process.ready:
             process.snapshot_at = now
             self.disk = self.take_snapshot(process, now)

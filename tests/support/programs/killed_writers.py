@@ -153,7 +153,7 @@ def save_and_remove(directory, life, tell):
     manager = make_snapshot_manager(catalog, directory)
 
     def done():
-        for event in catalog.take_events():
+        for event in catalog.take_combined_events():
             manager.record_catalog_event(event)
         manager.flush_journal()
 

@@ -4,11 +4,13 @@ import random
 import sys
 
 import msgspec
+from tests.support.registry.events import take_events
 
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, Instance, ServiceCount
 from rollbook.model.digest import compute_list_digest
 from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.containers.timer_wheel import TimerWheel
@@ -158,7 +160,7 @@ class SimulatedCatalog:
             self.drain()
 
     def drain(self) -> None:
-        for event in self.catalog.take_events():
+        for event in take_events(self.catalog):
             self.events.append(event)
             if isinstance(event, LeaseDeadline):
                 self.expiry.schedule_lease_check(event)
@@ -298,7 +300,7 @@ class SimulatedCatalog:
             if self.now + TICK > end:
                 break
             self.step()
-        self.do(lambda c, now: c.clean_up(now))
+        self.do(lambda c, now: finish_steps(c.clean_up_in_steps(now)))
 
     # --- results ---
 

@@ -102,6 +102,7 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
         self._bridge_namespaces = settings.bridge_config_namespaces
 
     def check_access(self, identity: ClientIdentity, key: ConfigKey, access: str) -> None:
+        """Raise 401 ``unauthenticated``, 403 ``forbidden``, or 503 ``store_unavailable`` to deny access."""
         if self.can_access(identity, key, access):
             return
         if not self._has_dubbo_access(identity, key):

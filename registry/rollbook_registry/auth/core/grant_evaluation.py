@@ -6,7 +6,7 @@ therefore compiled once, and cached until a role or user changes.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple, NoReturn
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -250,15 +250,6 @@ class RoleBasedAccess[Key: tuple[str, str, str]]:
     def can_read(self, identity: ClientIdentity, key: Key) -> bool:
         return self.can_access(identity, key, READ)
 
-    def check_access(self, identity: ClientIdentity, key: Key, access: str) -> None:
-        """Check that a client can access a resource.
-
-        Raises:
-            Problem: 401 ``unauthenticated``, 403 ``forbidden``, or 503 ``store_unavailable``.
-        """
-        if not self.can_access(identity, key, access):
-            self._refuse(identity, access, str(key))
-
     def list_grants(self, identity: ClientIdentity) -> tuple[EffectiveGrant, ...]:
         """Return all the grants that apply to an identity."""
         return self._find_rights(identity).grants
@@ -308,7 +299,4 @@ class RoleBasedAccess[Key: tuple[str, str, str]]:
         raise NotImplementedError
 
     def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:
-        raise NotImplementedError
-
-    def _refuse(self, identity: ClientIdentity, access: str, what: str | Phrase) -> NoReturn:
         raise NotImplementedError

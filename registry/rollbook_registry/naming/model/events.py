@@ -115,13 +115,6 @@ class InstanceRegistered(ServiceChanged, frozen=True, gc=False):
     def key(self) -> InstanceKey:
         return self.put[0].key
 
-    def split_event(self) -> tuple[EntryEvent, LeaseDeadline, ServiceChanged]:
-        return (
-            EntryEvent(self.service, self.ref, self.lease, self.reason),
-            LeaseDeadline(self.lease, self.at),
-            ServiceChanged(self.service, self.base_version, self.version, self.put, self.drop),
-        )
-
 
 class PodsEnded(msgspec.Struct, frozen=True, gc=False):
     pods: tuple[PodRecord, ...]

@@ -29,8 +29,6 @@ def make_digest_encoder(
     later = {
         type_: _default_values(type_, excluded=names.split()) for type_, names in digested_fields.items()
     }
-    if not any(later.values()):
-        return encode
 
     def encode_digested(record: msgspec.Struct) -> bytes:
         known = msgspec.structs.replace(record, **later[type(record)])

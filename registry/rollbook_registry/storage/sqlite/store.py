@@ -115,11 +115,6 @@ class SqliteStore(RecordStore):
     def failure(self) -> StoreOutcome | None:
         return self._health.failure
 
-    @property
-    def commit_count(self) -> int:
-        """The number of commits so far. Each commit costs one fsync and can contain many writes."""
-        return self._database.commits
-
     async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
         loop = asyncio.get_running_loop()
         opened: asyncio.Future[None] = loop.create_future()

@@ -9,6 +9,7 @@ from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.timeouts import until
 
 from rollbook import __version__
+from rollbook_common.program.pausable_computations import finish_steps
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +38,7 @@ async def test_a_down_service_stays_visible_after_it_has_left_the_catalog(regist
     await register(registry, "orders")
     lose_service(registry, "payments")
     core = registry.server.registry
-    core.apply(lambda c, now: c.clean_up(now + 100))
+    core.apply(lambda c, now: finish_steps(c.clean_up_in_steps(now + 100)))
     assert "payments" not in [service.key.name for service in core.catalog.services]
 
     overview = await read(registry, "/")

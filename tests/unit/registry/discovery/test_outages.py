@@ -94,7 +94,7 @@ async def test_a_service_whose_heartbeats_stop_is_down_even_after_it_leaves_the_
     body = {"ip": "10.0.0.1", "port": 80, "metadata": SHORT_LIVED}
     await registry.request("POST", "/services/payments/instances", json=body)
     await wait_for_down(registry, payments=("expired", 0))
-    registry.core.apply(lambda c, now: c.clean_up(now + 1))
+    registry.core.apply(lambda c, now: finish_steps(c.clean_up_in_steps(now + 1)))
     await wait_for_check(registry)
     assert not len(registry.catalog.services)
 
@@ -127,7 +127,7 @@ async def test_scaling_to_zero_is_an_outage_only_while_there_are_subscribers(reg
         pass
     await wait_for_check(registry)
     assert list_down(registry) == {}
-    registry.core.apply(lambda c, now: c.clean_up(now + 1000))
+    registry.core.apply(lambda c, now: finish_steps(c.clean_up_in_steps(now + 1000)))
     session = await subscribe(registry)
     await wait_for_down(registry, orders=("no_instances", 1))
     await session.ws.close()

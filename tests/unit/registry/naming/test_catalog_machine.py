@@ -32,6 +32,7 @@ from tests.support.registry.catalog_oracle import CHECKER, OPERATOR, SESSION, Or
 
 from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook.protocol import GonePod
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.naming.containers.staggered_index import PADDING
 from rollbook_registry.naming.model.events import PodsEnded
 from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id
@@ -352,7 +353,7 @@ class CatalogMachine(RuleBasedStateMachine):
     def wait(self, ticks):
         for _ in range(ticks):
             self.tick()
-        self.state.do(lambda c, now: c.clean_up(now))
+        self.state.do(lambda c, now: finish_steps(c.clean_up_in_steps(now)))
 
     def tick(self):
         speaking = self.oracle.speaking()

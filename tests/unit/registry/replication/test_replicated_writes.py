@@ -15,6 +15,7 @@ from tests.support.registry.catalog import (
     full_lease_write,
     result_or_error_code,
 )
+from tests.support.registry.events import take_events
 
 from rollbook.errors import Problem
 from rollbook.model.records import PersistentInstance
@@ -58,7 +59,7 @@ class _CatalogWithoutFastPath(Catalog):
 
 def _outcome(catalog):
     """Return a command's events and the resulting state."""
-    events = catalog.take_events()
+    events = take_events(catalog)
     changed = {
         e.service: ({i.key: i for i in e.put}, set(e.drop)) for e in events if isinstance(e, ServiceChanged)
     }
@@ -164,7 +165,7 @@ def test_fast_path_matches_the_general_path_for_edge_cases(way):
             "i", kind=LeaseKind.SESSION, term=0, holder=object(), now=1.0
         ).term
         catalog.registrations.renew_lease("i", term=term, down=frozenset([a_ref(87)]), now=1.0)
-        catalog.take_events()
+        take_events(catalog)
         if way == "replicated":
             catalog.replicated_writes.apply_lease_writes(writes, origin=1, now=2.0)
         else:

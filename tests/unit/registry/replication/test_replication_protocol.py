@@ -7,6 +7,7 @@ import msgspec
 import pytest
 from tests.support.programs.retained_memory import measure_retained_mib
 from tests.support.registry.catalog import ORDERS, a_ref, a_write, an_entry, full_lease_write
+from tests.support.registry.events import take_events
 
 from rollbook.errors import Problem
 from rollbook.model import Entry
@@ -82,7 +83,7 @@ class ProtocolReplica:
             self.pump()
 
     def pump(self):
-        while events := self.catalog.take_events():
+        while events := take_events(self.catalog):
             writes = [e.write for e in events if isinstance(e, LeaseWritten)]
             pods = [pod for e in events if isinstance(e, PodsEnded) for pod in e.pods]
             self.put += [i.port for e in events if isinstance(e, ServiceChanged) for i in e.put]
@@ -684,7 +685,7 @@ def test_leases_with_extended_timeouts_are_checked_at_the_normal_interval(cluste
     cluster.isolate(2)
     cluster.run(16.0)
     here.catalog.expiry.find_overdue_leases([http_lease_id(entry.ref)], cluster.now)
-    (again,) = [e for e in here.catalog.take_events() if isinstance(e, LeaseDeadline)]
+    (again,) = [e for e in take_events(here.catalog) if isinstance(e, LeaseDeadline)]
     assert again.at <= cluster.now + 15.0
 
 
@@ -1577,7 +1578,7 @@ def test_rendezvous_hashing_moves_only_the_leases_of_a_lost_replica():
 
 
 def writes_of(catalog):
-    return [e.write for e in catalog.take_events() if isinstance(e, LeaseWritten)]
+    return [e.write for e in take_events(catalog) if isinstance(e, LeaseWritten)]
 
 
 @pytest.mark.parametrize("whole", [False, True])

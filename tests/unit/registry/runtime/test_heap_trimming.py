@@ -6,6 +6,7 @@ import pytest
 
 from rollbook.model.name_caches import clear_name_caches
 from rollbook_common.program import pacing
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.runtime import heap_trimming
 from rollbook_registry.runtime.heap_trimming import MIN_REMOVED, TRIM_DURATION, HeapTrimmer
 
@@ -37,7 +38,7 @@ async def test_no_object_refers_to_a_removed_service(start):
     await registry.exchange("POST", instance)
     (key,) = (service.key for service in core.catalog.services)
     await registry.exchange("DELETE", instance)
-    core.apply(lambda catalog, now: catalog.clean_up(now + 100))
+    core.apply(lambda catalog, now: finish_steps(catalog.clean_up_in_steps(now + 100)))
 
     assert key in core.history  # Reading the history packs its latest events.
     core.history._recent.clear()  # These are only a few hundred events.

@@ -144,7 +144,7 @@ async def test_waiting_writes_are_committed_together(open_store):
     await asyncio.gather(*(store.write_batch([KeyChange(k, b"1")], expect={k: None}) for k in keys))
     changes = [KeyChange(k, b"2" if n % 2 else None) for n, k in enumerate(keys)]
     await asyncio.gather(*(store.write_batch([c], expect={c.key: b"1"}) for c in changes))
-    assert store.commit_count < 30
+    assert store._database.commits < 30
     assert await read_all_values(store) == memory == dict.fromkeys(keys[1::2], b"2")
 
 
@@ -157,7 +157,7 @@ async def test_writes_in_consecutive_loop_iterations_share_a_commit(open_store):
         await store.write_batch([KeyChange(str(iterations), b"1")])
 
     await asyncio.gather(*(write_after(n) for n in range(8)))
-    assert store.commit_count == 1
+    assert store._database.commits == 1
 
 
 async def test_writes_that_race_with_the_thread_are_neither_lost_nor_left_waiting(open_store, monkeypatch):

@@ -84,7 +84,6 @@ def make_watch_event(change: KeyChange, *, revision: int) -> WatchEvent:
 
 class WatchResponse(msgspec.Struct):
     header: ResponseHeader = msgspec.field(default_factory=ResponseHeader)
-    created: bool = False
     canceled: bool = False
     cancel_reason: str = ""
     compact_revision: int = 0

@@ -9,6 +9,7 @@ from tests.support.registry.servers import make_api_context
 from rollbook import selector
 from rollbook.filters import InstanceFilter
 from rollbook.model.identifiers import LeaseId
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.api.serving import list_cache as module
 from rollbook_registry.api.serving.list_cache import ListQuery, ServiceListCache
 from rollbook_registry.app.settings import RegistrySettings
@@ -97,7 +98,9 @@ def test_lists_of_a_removed_service_are_evicted(registry, lists):
     lists.get_encoded_list(key_of("stock"), ListQuery())
 
     registry.apply(lambda c, now: c.registrations.release_lease(LeaseId("http/10.0.0.1:2"), now=now))
-    registry.apply(lambda c, now: c.clean_up(now + registry.settings.empty_service_after))
+    registry.apply(
+        lambda c, now: finish_steps(c.clean_up_in_steps(now + registry.settings.empty_service_after))
+    )
 
     assert registry.catalog.get_service(key_of("stock")) is None
     assert lists.cached_bytes == size_of_orders

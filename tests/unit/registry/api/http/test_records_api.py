@@ -12,6 +12,7 @@ from tests.support.timeouts import NEVER, TIMEOUT, until
 from rollbook import protocol
 from rollbook.model import EntryRef
 from rollbook.model.records import EPOCH_HEADER
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.naming.model.leases import LeaseKind
 
@@ -710,14 +711,14 @@ async def test_a_service_with_settings_is_listed_without_instances(start):
     status, body, _ = await registry.request("PUT", f"{SERVICE}/settings", json=settings)
     assert (status, body["protect_threshold"], body["metadata"]) == (200, 0.4, {"team": "shop"})
     assert (await registry.request("GET", f"{SERVICE}/settings"))[1] == body
-    registry.catalog.clean_up(registry.core.now() + 3600)
+    finish_steps(registry.catalog.clean_up_in_steps(registry.core.now() + 3600))
     _, page, _ = await registry.request("GET", "/services")
     assert [(s["service"], s["instances"]) for s in page["services"]] == [("orders", 0)]
     # Settings are replaced as a whole.
     await registry.request("PUT", f"{SERVICE}/settings", json={})
     assert (await registry.request("GET", f"{SERVICE}/settings"))[1] == {}
     assert (await registry.request("DELETE", f"{SERVICE}/settings"))[0] == 204
-    registry.catalog.clean_up(registry.core.now() + 3600)
+    finish_steps(registry.catalog.clean_up_in_steps(registry.core.now() + 3600))
     assert (await registry.request("GET", "/services"))[1]["total"] == 0
 
 

@@ -18,6 +18,7 @@ from rollbook.model.config_responses import ConfigClients
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod_report
 from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_common.rollouts.selection import list_candidates
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.naming.model.leases import make_entry_record
@@ -320,7 +321,7 @@ async def test_a_sleeping_laptop_causes_no_outage_or_self_preservation(start):
     registry = await start(**SETTINGS, self_preservation_floor=0, self_preservation_share=0.0)
     core, catalog = registry.core, registry.catalog
     await Nacos(registry).ok("POST", "/ns/instance", **LAPTOP)
-    core.apply(lambda c, now: c.clean_up(now + 3600))
+    core.apply(lambda c, now: finish_steps(c.clean_up_in_steps(now + 3600)))
     assert await look_up(registry, WIFI) == [2]
     core.apply(lambda _, now: list(core.expiry.expiry_steps(now + 100)))
     assert not catalog.services.private_count
@@ -328,7 +329,7 @@ async def test_a_sleeping_laptop_causes_no_outage_or_self_preservation(start):
     for _ in ("before the service is removed", "afterward"):
         core.outages.update_subscribers({ORDERS: 1}, replicas=(), settled=True)
         assert not core.outages.list_outages()
-        core.apply(lambda c, now: c.clean_up(now + 3600))
+        core.apply(lambda c, now: finish_steps(c.clean_up_in_steps(now + 3600)))
     assert catalog.get_service(ORDERS) is None
 
 

@@ -5,6 +5,7 @@ from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.servers import make_api_context
 
 from rollbook import protocol
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
@@ -170,7 +171,7 @@ def test_drain_waits_for_a_service_that_the_sidecar_does_not_know(harness, provi
     assert not any(instance.healthy for instance in delta.put)
     caller.send(protocol.Ack(service="orders", revision=delta.revision))
     assert provider.received[-1] == protocol.Done(id=5, complete=True)
-    harness.registry.catalog.clean_up(harness.now + DEPARTURE_MEMORY + 1)
+    finish_steps(harness.registry.catalog.clean_up_in_steps(harness.now + DEPARTURE_MEMORY + 1))
     assert not harness.registry.catalog.groups.departures
 
 

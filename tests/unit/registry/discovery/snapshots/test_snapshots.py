@@ -18,6 +18,7 @@ from tests.support.programs.killed_writers import (
     save_and_remove,
 )
 from tests.support.registry.catalog import a_ref, an_entry
+from tests.support.registry.events import take_events
 from tests.support.timeouts import NEVER, TIMEOUT
 
 from rollbook.model.identifiers import LeaseId
@@ -61,7 +62,7 @@ class SnapshotHarness:
 
     def do(self, command):
         command(self.catalog)
-        for event in self.catalog.take_events():
+        for event in take_events(self.catalog):
             self.snapshots.record_catalog_event(event)
         self.snapshots.flush_journal()
 
@@ -264,7 +265,7 @@ async def test_removals_are_written_to_the_journal_at_the_end_of_the_loop_iterat
     assert await harness.snapshots.save_snapshot()
     # The test does not call flush_journal.
     harness.catalog.registrations.deregister_entries(LeaseId("a"), [a_ref(1, **address_of("a"))], 0.0)
-    for event in harness.catalog.take_events():
+    for event in take_events(harness.catalog):
         harness.snapshots.record_catalog_event(event)
     await asyncio.sleep(0)
     assert on_disk(tmp_path) == [("a", 2)]

@@ -5,6 +5,7 @@ from tests.support.registry.catalog import a_ref, an_entry
 
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.naming.catalog import FENCE_CLEANUP_INTERVAL
 from rollbook_registry.naming.model.fencing import FENCE_TTL, EndedPods
 
@@ -135,11 +136,11 @@ def test_fence_lasts_until_its_ttl_expires(state):
     state.fence(GonePod(uid="u"))
     state.close("v")
     state.now += FENCE_TTL - 1
-    state.do(lambda c, now: c.clean_up(now))
+    state.do(lambda c, now: finish_steps(c.clean_up_in_steps(now)))
     with pytest.raises(Problem):
         state.register_http(an_entry(owner="u"))
     state.now += FENCE_CLEANUP_INTERVAL
-    state.do(lambda c, now: c.clean_up(now))
+    state.do(lambda c, now: finish_steps(c.clean_up_in_steps(now)))
     assert (state.catalog.pods.terminating_count, state.catalog.pods.fenced_count) == (0, 0)
 
 

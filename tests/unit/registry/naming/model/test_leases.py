@@ -12,6 +12,7 @@ from tests.support.registry.catalog import (
     full_lease_write,
     key_of,
 )
+from tests.support.registry.events import take_events
 
 from rollbook.errors import Problem
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
@@ -389,7 +390,7 @@ def test_http_registration_fast_path_matches_the_general_path(entry):
             there = catalog.groups.groups_at_address(entry.ip)
             results.append(
                 (
-                    catalog.take_events(),
+                    take_events(catalog),
                     full_lease_write(catalog, lease),
                     catalog.catalog_digest,
                     state,
@@ -397,7 +398,7 @@ def test_http_registration_fast_path_matches_the_general_path(entry):
                 )
             )
             catalog.registrations.deregister_entries(lease, [entry.ref], now)
-            catalog.take_events()
+            take_events(catalog)
     assert results[:2] == results[2:]
     assert results[0][2] != 0
 
@@ -441,7 +442,7 @@ def test_http_deregistration_fast_path_matches_the_general_path(steps, has_repli
                 catalog.registrations.deregister_entries(lease, [ref], now)
             totals = catalog.services.totals
             yield (
-                catalog.take_events(),
+                take_events(catalog),
                 (catalog.catalog_digest, catalog.lease_count, catalog.services.instance_count),
                 (totals.metadata, totals.ownerless, totals.ownerless_metadata),
                 (

@@ -37,7 +37,7 @@ class HealthHistoryHarness:
         )
 
     def remove_empty_services(self):
-        self.registry.apply(lambda c, now: c.clean_up(now + 100_000))
+        self.registry.apply(lambda c, now: finish_steps(c.clean_up_in_steps(now + 100_000)))
 
     def counts(self, include=lambda _: True):
         return finish_steps(self.history.sum_counts(self.history.list_services(), include))

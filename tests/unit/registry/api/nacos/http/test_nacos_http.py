@@ -599,9 +599,9 @@ async def test_metadata_batch_changes_persistent_instances(nacos):
 async def test_metadata_batch_is_committed_together(registry, nacos):
     for port in range(1, 41):
         await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}))
-    before = registry.server.record_store.commit_count
+    before = registry.server.record_store._database.commits
     assert len((await nacos.ok("PUT", BATCH, serviceName="orders", metadata="a=1"))["updated"]) == 40
-    assert registry.server.record_store.commit_count - before <= 10
+    assert registry.server.record_store._database.commits - before <= 10
 
 
 @pytest.mark.parametrize("instances", ["", "[]", "null"])
