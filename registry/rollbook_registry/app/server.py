@@ -150,7 +150,7 @@ class RegistryServer(RegistryComponents):
 
         self._restore_catalog(saved, highest_time)
         await self._load_durable_records()
-        self.registry.history.mark_start(time.time())
+        self.registry.history.started_at = time.time()
         self.availability.set_reason(OutOfService.STARTING, applies=self.replication is not None)
         await self._guard_store()
         self._stack.enter_context(self.prober)
@@ -510,7 +510,7 @@ class RegistryServer(RegistryComponents):
 
         async def serve_when_ready() -> None:
             await replication.ready.wait()
-            self.registry.history.mark_start(time.time())  # The copies of the peers' instances are not new.
+            self.registry.history.started_at = time.time()  # The copied instances are not new.
             await serve_grpc(grpc_stack)
             self.availability.set_reason(OutOfService.STARTING, applies=False)
             log.info("ready", why=replication.readiness().reason.value, grpc=self.grpc_port or "off")
@@ -520,7 +520,8 @@ class RegistryServer(RegistryComponents):
         ready = start_essential_task(serve_when_ready(), "ready")
         if self.record_store.is_etcd:
             self._start_task(probe_store(self, replication.store_lag), "store probes", grpc_stack)
-        self._start_rebalancing(replication, grpc_stack)
+        self._rebalancer = Rebalancer(self, replication, lambda: self.nacos_grpc)
+        self._start_task(self._rebalancer.keep_clients_balanced(), "rebalancing", grpc_stack)
 
         async def leave_cluster() -> None:
             await stop_task(ready)
@@ -535,10 +536,6 @@ class RegistryServer(RegistryComponents):
     def _has_serving_peer(self) -> bool:
         replication = self.replication
         return replication is not None and bool(replication.serving_replicas() - {replication.ordinal})
-
-    def _start_rebalancing(self, replication: Replication, stack: contextlib.AsyncExitStack) -> None:
-        rebalancer = self._rebalancer = Rebalancer(self, replication, lambda: self.nacos_grpc)
-        self._start_task(rebalancer.keep_clients_balanced(), "rebalancing", stack)
 
     def _redirect_clients(self) -> None:
         self.sessions.redirect_sessions("this replica cannot reach a quorum")

@@ -119,8 +119,12 @@ class RoleService:
         known = before or RoleRecord()
         for field in ("service_accounts", "kubernetes_namespaces"):
             if getattr(role, field) != getattr(known, field) and not self._has_service_accounts:
-                raise _make_no_effect_error(
-                    field, Phrase("pods are only authenticated with --auth kubernetes")
+                reason = Phrase("pods are only authenticated with --auth kubernetes")
+                raise Problem(
+                    "conflict",
+                    Phrase("%(field)s would have no effect: %(reason)s", field=field, reason=reason),
+                    field=field,
+                    accepted=Phrase("unset or an empty list"),
                 )
         for n, user in enumerate(role.users):
             if user not in self._records.users and user not in known.users:
@@ -130,15 +134,6 @@ class RoleService:
                     field=f"users[{n}]",
                     accepted=Phrase("the name of an existing user (create the user first)"),
                 )
-
-
-def _make_no_effect_error(field: str, reason: Phrase) -> Problem:
-    return Problem(
-        "conflict",
-        Phrase("%(field)s would have no effect: %(reason)s", field=field, reason=reason),
-        field=field,
-        accepted=Phrase("unset or an empty list"),
-    )
 
 
 async def remove_user_from_roles(username: str, records: AuthRecords, record_service: RecordService) -> None:

@@ -93,7 +93,9 @@ class ExpiryCommands:
 
     def count_expirable_leases(self) -> int:
         own = self._leases.ordinal
-        ids = [o.id for o in self._leases.by_id.values() if o.has_entries and o.origin == own and o.expires]
+        ids = [
+            o.id for o in self._leases.by_id.values() if o.has_entries and o.origin == own and o.kind.expires
+        ]
         return len(ids) - len(self.find_private_leases().intersection(ids))
 
     def find_private_leases(self) -> set[LeaseId]:
@@ -106,7 +108,7 @@ class ExpiryCommands:
         lease = self._leases.by_id.get(id_)
         if lease is None or lease.origin != self._leases.ordinal or lease.orphan:
             return None
-        return lease if lease.expires and lease.has_entries else None
+        return lease if lease.kind.expires and lease.has_entries else None
 
     def _silence_factor_of(self, lease: Lease) -> float:
         return self._http_silence_factor if lease.kind.is_http else 1.0

@@ -10,8 +10,7 @@ from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientS
 
 
 class Replica(Protocol):
-    @property
-    def ordinal(self) -> int: ...
+    ordinal: int
 
 
 REPLICA_TIMEOUT: Final = 0.5

@@ -111,24 +111,20 @@ class PeerConnection:
         self._socket = socket
         self._max_unsent_bytes = max_unsent_bytes
         self._queue: deque[bytes] = deque()
-        self._queued_bytes = 0
+        self.unsent_bytes = 0
         self._message_queued = asyncio.Event()
         self._queue_sent = asyncio.Event()
         self._queue_sent.set()
         self._end_requested = asyncio.Event()
 
-    @property
-    def unsent_bytes(self) -> int:
-        return self._queued_bytes
-
     def queue_message(self, data: bytes) -> None:
         if self.end_reason:
             return
         self._queue.append(data)
-        self._queued_bytes += len(data)
-        if self._queued_bytes > self._max_unsent_bytes:
+        self.unsent_bytes += len(data)
+        if self.unsent_bytes > self._max_unsent_bytes:
             self.end_peer_connection(
-                f"send buffer is full with {self._queued_bytes} bytes queued (--max-peer-unsent)"
+                f"send buffer is full with {self.unsent_bytes} bytes queued (--max-peer-unsent)"
             )
             return
         self._queue_sent.clear()
@@ -138,7 +134,7 @@ class PeerConnection:
         if not self.end_reason:
             self.end_reason = reason
             self._queue.clear()
-            self._queued_bytes = 0
+            self.unsent_bytes = 0
             self._queue_sent.set()
             self._end_requested.set()
 
@@ -180,7 +176,7 @@ class PeerConnection:
             while self._queue:
                 data = self._queue.popleft()
                 await self._socket.send_bytes(data)
-                self._queued_bytes -= len(data)
+                self.unsent_bytes -= len(data)
             self._queue_sent.set()
 
     async def _close_websocket(self) -> None:

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable, Collection, Iterable
-from enum import StrEnum
 from typing import Final
 
 import msgspec
@@ -35,7 +34,6 @@ from rollbook_registry.configs.core.listener_reports import ListeningReport, Pod
 from rollbook_registry.discovery.outage_detection import OutageState
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
-from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import Event, EventReason, LeaseWritten, PodsEnded
 from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
 from rollbook_registry.replication.client_reports import ClientReport
@@ -164,6 +162,7 @@ class Replication:
                 saved=saved,
             )
         )
+        self.ordinal = self._protocol.ordinal
         self.store_lag = self._protocol.store_lag
         self.store_lag.read_position = read_store_position
         self.store_lag.availability, self.store_lag.is_moving = availability, is_store_moving
@@ -176,7 +175,7 @@ class Replication:
             "rollbook_cluster_turns",
             "Replication events, by event name",
             ("turn",),
-            _enum_labels(ClusterEvent),
+            ((event.value,) for event in ClusterEvent),
         )
         self._sent_bytes = StaticCounter(
             "rollbook_cluster_sent_bytes",
@@ -206,10 +205,6 @@ class Replication:
 
     def use_connections(self, peers: PeerConnections) -> None:
         self._connections = peers
-
-    @property
-    def ordinal(self) -> int:
-        return self._protocol.ordinal
 
     # --- state -------------------------------------------------------------------------------------------
 
@@ -286,17 +281,14 @@ class Replication:
         )
         known = peer.positions.get(self._protocol.ordinal)
         behind = own.seq - known.seq if known is not None and known.boot == own.boot else own.seq
-        store = (
-            peer.store if peer.store is not None and membership.hears_peer(ordinal, now) else StoreReport()
-        )
-        is_leaving = (
-            membership.hears_peer(ordinal, now) and peer.load is not None and peer.load.is_handing_over
-        )
+        is_heard = membership.hears_peer(ordinal, now)
+        store = peer.store if peer.store is not None and is_heard else StoreReport()
+        is_leaving = is_heard and peer.load is not None and peer.load.is_handing_over
         return MemberView(
             ordinal=ordinal,
             boot=peer.boot,
             address=connection.address if connection is not None else "",
-            heard=membership.hears_peer(ordinal, now),
+            heard=is_heard,
             linked=membership.is_linked(ordinal, now),
             rank=peer.rank.name.lower(),
             behind=behind,
@@ -333,17 +325,14 @@ class Replication:
             self._log_cluster_event(event, ordinal, number)
         for recipients, message in self._protocol.outbox.take_messages():
             data = encode_peer_message(message)
-            for ordinal in recipients:
-                self._send_to_peer(ordinal, data)
+            if self._connections is not None:
+                for ordinal in recipients:
+                    self._connections.send_to_peer(ordinal, data)
             self._sent_bytes.counts[type(message).__struct_config__.tag,] += len(data) * len(recipients)  # type: ignore[index]  # the tag is a string
         if self._protocol.rank is ReplicaRank.READY:
             self._registry.complete_initial_sync()
         if not self.ready.is_set() and self.readiness().ready:
             self.ready.set()
-
-    def _send_to_peer(self, ordinal: int, data: bytes) -> None:
-        if self._connections is not None:
-            self._connections.send_to_peer(ordinal, data)
 
     def _log_cluster_event(self, event: ClusterEvent, ordinal: int, number: int) -> None:
         self._event_counter.counts[event.value,] += 1
@@ -361,9 +350,7 @@ class Replication:
             write_log(event.value, why=self.readiness().reason.value, rank=ReplicaRank(number).name.lower())
         else:
             write_log(event.value, replica=ordinal, number=number)
-        if event is ClusterEvent.ISOLATED and self._protocol.membership.may_have_unheard_replicas(
-            self._registry.now()
-        ):
+        if event is ClusterEvent.ISOLATED and self.membership.may_have_unheard_replicas(self._registry.now()):
             # Redirect clients only if another replica may be running. Otherwise they have nowhere to go.
             self._on_isolated()
 
@@ -574,11 +561,7 @@ class Replication:
 
     def _run_protocol_step(self, step: Callable[[float], None]) -> None:
         self._replicate_recorded_writes()
-
-        def command(_: Catalog, now: float) -> None:
-            step(now)
-
-        self._registry.apply(command)
+        self._registry.apply(lambda _, now: step(now))
         self._schedule_send()
 
     # --- time --------------------------------------------------------------------------------------------
@@ -611,10 +594,6 @@ class Replication:
             peer.connected and peer.boot and not peer.left and peer.positions.get(own.origin) != own.position
             for peer in self._protocol.membership.peers.values()
         )
-
-
-def _enum_labels(codes: type[StrEnum]) -> Iterable[tuple[str]]:
-    return ((code.value,) for code in codes)
 
 
 class ClusterCollector(Collector):

@@ -28,7 +28,18 @@ def make_store(
 ) -> RecordStore:
     """Return the store for the registry that has the given ``ordinal`` among ``replicas`` replicas."""
     if settings.etcd_endpoints:
-        return _make_etcd_store(settings, count_outcome, ordinal)
+        return EtcdStore(
+            settings.etcd_access,
+            prefix=settings.etcd_prefix,
+            directory=settings.data_dir,
+            timeout=settings.store_timeout,
+            answer_timeout=settings.etcd_timeout,
+            check_interval=settings.etcd_look_interval,
+            start_wait=settings.etcd_start_wait,
+            count_outcome=count_outcome,
+            space_policy=SpacePolicy(maintains=settings.etcd_maintenance, ordinal=ordinal),
+            location_check=EtcdLocationCheck(settings, lambda: make_etcd_store_without_copy(settings)),
+        )
     if replicas > 1:
         return RefusingStore(
             settings,
@@ -36,23 +47,6 @@ def make_store(
             f"{replicas} replicas need etcd to share them; set --etcd-endpoints",
         )
     return CheckedSqliteStore(settings, count_outcome)
-
-
-def _make_etcd_store(
-    settings: StorageSettings, count_outcome: Callable[[StoreOutcome], None], ordinal: int
-) -> RecordStore:
-    return EtcdStore(
-        settings.etcd_access,
-        prefix=settings.etcd_prefix,
-        directory=settings.data_dir,
-        timeout=settings.store_timeout,
-        answer_timeout=settings.etcd_timeout,
-        check_interval=settings.etcd_look_interval,
-        start_wait=settings.etcd_start_wait,
-        count_outcome=count_outcome,
-        space_policy=SpacePolicy(maintains=settings.etcd_maintenance, ordinal=ordinal),
-        location_check=EtcdLocationCheck(settings, lambda: make_etcd_store_without_copy(settings)),
-    )
 
 
 def make_etcd_store_without_copy(settings: StorageSettings) -> RecordStore:

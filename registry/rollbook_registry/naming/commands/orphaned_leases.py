@@ -94,7 +94,11 @@ class OrphanCommands:
         not indicate a failure.
         """
         for lease in self._leases.by_id.values():
-            if lease.origin == self._leases.ordinal and lease.expires and lease.kind is not LeaseKind.HTTP:
+            if (
+                lease.origin == self._leases.ordinal
+                and lease.kind.expires
+                and lease.kind is not LeaseKind.HTTP
+            ):
                 self._leases.set_orphaned(lease, orphan=True)
         self._leases.commit_command(now)
 

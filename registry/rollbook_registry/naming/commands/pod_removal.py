@@ -77,7 +77,7 @@ class PodRemovalCommands:
         for lease_entry in group.entries if group else ():
             lease = self._leases.by_id[lease_entry.lease]
             own = lease.origin == self._leases.ordinal
-            if not (own or any_replica or lease.orphan) or not lease.expires:
+            if not (own or any_replica or lease.orphan) or not lease.kind.expires:
                 continue  # never remove persistent instances or their check results
             # The operator is the one that reports ended pods, so it has already dropped their entries.
             is_known = lease.kind.is_operator and is_pod_group(key)

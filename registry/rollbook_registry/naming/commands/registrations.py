@@ -375,6 +375,6 @@ class RegistrationCommands:
             not lease.has_entries
             and lease.holder is None
             and lease.origin == self._leases.ordinal
-            and lease.expires
+            and lease.kind.expires
         ):
             self._leases.remove_lease(lease, reason, now)

@@ -64,7 +64,7 @@ class RestoreCommands:
         """End restored leases that a continuously running replica no longer has."""
         for id_ in ids:
             lease = self._leases.by_id.get(id_)
-            if lease is not None and lease.origin == self._leases.ordinal and lease.replicated:
+            if lease is not None and lease.origin == self._leases.ordinal and lease.kind.replicated:
                 self._leases.end_lease(lease, EventReason.OVERRULED, now)
         self._leases.commit_command(now)
 

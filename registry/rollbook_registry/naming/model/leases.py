@@ -227,14 +227,6 @@ class Lease(msgspec.Struct, gc=False, eq=False):
         else:
             self._entries = None
 
-    @property
-    def replicated(self) -> bool:
-        return self.kind.replicated
-
-    @property
-    def expires(self) -> bool:
-        return self.kind.expires
-
     def last_heartbeat_of(self, lease_entry: LeaseEntry) -> float:
         return max(self.last_heartbeat, lease_entry.last_heartbeat)
 
@@ -247,7 +239,7 @@ class Lease(msgspec.Struct, gc=False, eq=False):
         return first
 
     def has_overdue_entry(self, now: float, silence_factor: float = 1.0) -> bool:
-        if self.orphan or not self.expires:
+        if self.orphan or not self.kind.expires:
             return False
         return any(
             now - self.last_heartbeat_of(e) >= e.remove_after * silence_factor for e in self.entries.values()

@@ -111,10 +111,6 @@ class EventHistory:
         self._causes: dict[tuple[ServiceKey, str, bool], PastEvent] = {}
         self._versions: dict[float, int] = {}
 
-    def mark_start(self, at: float) -> None:
-        """Record that the registry finished loading its state at `at`."""
-        self.started_at = at
-
     def _pack_events(self) -> PackedLog[ServiceKey, PastEvent]:
         """Add the latest events to the log, and return the log."""
         self._recent += self._pending

@@ -106,17 +106,6 @@ def _describe_privacy(catalog: Catalog, ref: EntryRef) -> Phrase:
     )
 
 
-def explain_instance(
-    catalog: Catalog,
-    ref: EntryRef,
-    now: float,
-    events: Iterable[PastEvent] = (),
-    *,
-    with_authors: bool = False,
-) -> InstanceExplanation:
-    return explain_with_reasons(catalog, ref, now, events, with_authors=with_authors).response
-
-
 def find_listed_instance(catalog: Catalog, ref: EntryRef) -> Instance | None:
     """Return the instance with this key, falling back to the same endpoint in another instance cluster."""
     group = catalog.groups.get(group_key(ref))
@@ -144,7 +133,7 @@ def _explain_entry(catalog: Catalog, decision: MergeDecision, now: float) -> Ent
     lease_entry, entry = decision.lease_entry, decision.lease_entry.entry
     lease = catalog.get_lease(lease_entry.lease)
     assert lease is not None  # noqa: S101  # every entry in a group belongs to a lease
-    has_heartbeats = lease.origin == catalog.ordinal and lease.expires
+    has_heartbeats = lease.origin == catalog.ordinal and lease.kind.expires
     return EntryExplanation(
         publisher=lease_entry.kind.value,
         lease=format_digest(xxhash.xxh64_intdigest(lease_entry.lease.encode())),

@@ -69,7 +69,7 @@ class LeaseTable:
     def own_lease_ids(self) -> Iterator[LeaseId]:
         """Yield the IDs of the leases that this replica owns and replicates to its peers."""
         for lease in self.by_id.values():
-            if lease.origin == self.ordinal and lease.replicated:
+            if lease.origin == self.ordinal and lease.kind.replicated:
                 yield lease.id
 
     def split_lease_writes(self, max_entries: int = ITEMS_PER_STEP) -> Iterator[tuple[int, LeaseWrite]]:
@@ -80,7 +80,7 @@ class LeaseTable:
         """
         for id_ in list(self.by_id):
             first = self.by_id.get(id_)
-            if first is None or not first.replicated:
+            if first is None or not first.kind.replicated:
                 continue
             entries = first.entries
             if len(entries) <= max_entries:
@@ -90,7 +90,7 @@ class LeaseTable:
             for batch in batched(refs, max_entries, strict=False):
                 # Look the lease up again, because it may have ended since the previous piece.
                 lease = self.by_id.get(id_)
-                if lease is None or not lease.replicated:
+                if lease is None or not lease.kind.replicated:
                     break
                 chosen = [lease.entries[ref] for ref in batch if ref in lease.entries]
                 yield (lease.origin, make_lease_write(lease, put=[make_entry_record(one) for one in chosen]))

@@ -136,6 +136,7 @@ class RecordStore(ABC):
     """
 
     needs_confirmation = False
+    is_etcd = False
 
     def __init__(self) -> None:
         self._sink: Callable[[Sequence[KeyChange]], None] = lambda _: None
@@ -155,10 +156,6 @@ class RecordStore(ABC):
     @property
     def has_outdated_copy(self) -> bool:
         """Whether the local copy of a remote store is waiting to be replaced."""
-        return False
-
-    @property
-    def is_etcd(self) -> bool:
         return False
 
     def read_position(self) -> StorePosition | None:

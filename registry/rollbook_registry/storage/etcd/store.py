@@ -92,6 +92,7 @@ class EtcdStore(RecordStore):
     """
 
     needs_confirmation = True
+    is_etcd = True
 
     def __init__(
         self,
@@ -158,10 +159,6 @@ class EtcdStore(RecordStore):
     @property
     def has_outdated_copy(self) -> bool:
         return self._copy.needs_rebuild
-
-    @property
-    def is_etcd(self) -> bool:
-        return True
 
     def read_position(self) -> StorePosition:
         synced, revision = self._watcher.synced_records, self.synced_store_revision
@@ -241,7 +238,7 @@ class EtcdStore(RecordStore):
         await self._read_confirmer.confirm_read()
 
     async def read_value(self, key: str) -> bytes | None:
-        found = await self._run_counted(lambda progress: self._read_current_value(key, progress), "read")
+        found = await self._run_counted(lambda _: self._read_current_value(key), "read")
         return found.kvs[0].value if found.kvs else None
 
     async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange]]:
@@ -274,7 +271,7 @@ class EtcdStore(RecordStore):
             )
 
     async def replace_large_value(self, key: str, *, old: bytes, new: bytes) -> None:
-        found = await self._run_counted(lambda progress: self._read_current_value(key, progress), "read")
+        found = await self._run_counted(lambda _: self._read_current_value(key), "read")
         if not found.kvs or found.kvs[0].value != old:
             raise Problem("conflict", f"{key} was modified concurrently; read it again and retry")
         revision = json_codec.Revision(b"%d" % found.kvs[0].mod_revision)
@@ -353,8 +350,7 @@ class EtcdStore(RecordStore):
 
     # --- reading and writing ---------------------------------------------------------------------------
 
-    async def _read_current_value(self, key: str, progress: WriteProgress) -> json_codec.RangeResponse:
-        del progress
+    async def _read_current_value(self, key: str) -> json_codec.RangeResponse:
         body = json_codec.encode_range_request(self._prefix + key.encode("utf-8", "surrogatepass"))
         found = await self._client.request_any_member(
             json_codec.RANGE_PATH, body, json_codec.decode_range_response

@@ -6,7 +6,7 @@ from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, re
 
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.model.merge import MergeRule
-from rollbook_registry.naming.reports.explanations import explain_instance
+from rollbook_registry.naming.reports.explanations import explain_with_reasons
 
 POD = {"owner": "u"}
 REASON = "the test says so"
@@ -119,8 +119,10 @@ def test_an_excluded_pod_is_not_checked_while_its_operator_is_silent(state):
 
 def test_explanation_includes_the_exclusion_reason(state):
     state.register("operator", excluded_entry())
-    found = explain_instance(state.catalog, a_ref(**POD), state.now)
-    assert found == explain_instance(state.catalog, a_ref(), state.now), "the owner should be optional"
+    found = explain_with_reasons(state.catalog, a_ref(**POD), state.now).response
+    assert found == explain_with_reasons(state.catalog, a_ref(), state.now).response, (
+        "the owner should be optional"
+    )
     assert (
         found.because
         == f"it is not listed: {MergeRule.NOT_LISTED.value.removeprefix('not listed: ')}; {REASON}"

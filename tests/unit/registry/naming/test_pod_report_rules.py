@@ -21,7 +21,7 @@ from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.permissions import check_can_register_entries
 from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
 from rollbook_registry.naming.quotas import Quotas
-from rollbook_registry.naming.reports.explanations import explain_instance
+from rollbook_registry.naming.reports.explanations import explain_with_reasons
 from rollbook_registry.naming.state import entry_groups
 
 
@@ -38,7 +38,7 @@ def report_from_sidecar(state, reported, name="old"):
 
 
 def reason(state):
-    return explain_instance(state.catalog, a_ref(), state.now).because
+    return explain_with_reasons(state.catalog, a_ref(), state.now).response.because
 
 
 @pytest.fixture

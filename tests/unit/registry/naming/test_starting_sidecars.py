@@ -7,7 +7,7 @@ from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import LeaseKind
-from rollbook_registry.naming.reports.explanations import explain_instance
+from rollbook_registry.naming.reports.explanations import explain_with_reasons
 
 SIDECAR, OPERATOR = LeaseId("sidecar"), LeaseId("operator")
 ORDERS = Entry(service="orders", ip="10.0.0.1", port=80, owner="uid-1")
@@ -124,7 +124,7 @@ def test_a_port_stays_closed_while_its_sidecar_reconnects(ready):
     _report_failure(ready, 6.0, closed_ports=[80])
     ready.registrations.attach_lease(SIDECAR, kind=LeaseKind.SESSION, term=1, holder=object(), now=7.0)
     ready.registrations.register_entries(SIDECAR, [_entry(alive=None)], 7.0)
-    assert explain_instance(ready, ORDERS.ref, 7.0).because.endswith(f"is failing ({CLOSED})")
+    assert explain_with_reasons(ready, ORDERS.ref, 7.0).response.because.endswith(f"is failing ({CLOSED})")
     _report_failure(ready, 8.0, "Connection refused")
     assert _healthy(ready) == [True]
 
@@ -156,4 +156,4 @@ def test_the_text_of_a_failure_does_not_overrule_the_readiness_probe(ready, fail
 )
 def test_the_explanation_contains_the_failure_of_the_instances_own_port(ready, closed_ports, ending):
     _report_failure(ready, 6.0, "Connection refused", closed_ports)
-    assert explain_instance(ready, ORDERS.ref, 6.0).because.endswith(ending)
+    assert explain_with_reasons(ready, ORDERS.ref, 6.0).response.because.endswith(ending)

@@ -10,7 +10,7 @@ from tests.support.timeouts import until
 
 from rollbook.model import Entry
 from rollbook_cli.commands import main
-from rollbook_registry.naming.reports.explanations import explain_instance
+from rollbook_registry.naming.reports.explanations import explain_with_reasons
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
@@ -25,7 +25,7 @@ async def test_every_replica_explains_why_the_health_check_fails(tmp_path):
         registry = second.server.registry
 
         def explain():
-            return explain_instance(registry.catalog, ref, registry.now())
+            return explain_with_reasons(registry.catalog, ref, registry.now()).response
 
         settings = SidecarSettings(
             registry=(first.address,),

@@ -311,9 +311,10 @@ class RolesApi:
         for grant in fields["grants"]:
             grant.update(role_records.encode_access(grant["access"]))
         wanted = msgspec.convert(fields, RoleRecord)
+        precondition = Precondition(request.headers.get(IF_MATCH))
 
         def replace(current: RoleRecord | None) -> RoleRecord:
-            _check_if_match(request, current or BUILT_IN_ROLES.get(name))
+            precondition.check(current or BUILT_IN_ROLES.get(name), gettext_noop("role"))
             if request.headers.get("If-None-Match") == "*" and (current or name in BUILT_IN_ROLES):
                 raise Problem(
                     "precondition_failed", Phrase("role %(name)s already exists", name=name), field="role"
@@ -347,7 +348,7 @@ class RolesApi:
         name, identity = values[ROLE], await request.authenticate()
 
         def delete(current: RoleRecord | None) -> None:
-            _check_if_match(request, current)
+            Precondition(request.headers.get(IF_MATCH)).check(current, gettext_noop("role"))
             if current is None:
                 raise _make_unknown_role_error(name)
 
@@ -434,10 +435,6 @@ def _show_role(name: str, role: RoleRecord) -> RoleShown:
 
 def _make_role_response(name: str, role: RoleRecord) -> web.Response:
     return make_json_response(_show_role(name, role), headers={"ETag": compute_etag(role)})
-
-
-def _check_if_match(request: ApiRequest, current: RoleRecord | None) -> None:
-    Precondition(request.headers.get(IF_MATCH)).check(current, gettext_noop("role"))
 
 
 def _make_unknown_role_error(name: str) -> Problem:

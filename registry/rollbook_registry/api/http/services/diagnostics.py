@@ -41,7 +41,7 @@ from rollbook_registry.discovery.private_reports import describe_private_instanc
 from rollbook_registry.naming.reports.drift import find_drifting_pods
 from rollbook_registry.naming.reports.dubbo_splits import check_dubbo_split
 from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE, PastEvent
-from rollbook_registry.naming.reports.explanations import explain_instance
+from rollbook_registry.naming.reports.explanations import explain_with_reasons
 from rollbook_registry.naming.state.pod_instances import find_other_servers, find_unconnected_pods
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 from rollbook_registry.storage.encrypted_store import EncryptedStore, find_leftover_files
@@ -169,9 +169,9 @@ class DiagnosticsApi:
         with_authors, redact = await request.can_see_authors(), await request.make_redactor()
         events = self._registry.history.show_events(ref.service_key, with_authors=with_authors)
         past_events = [p for p in events if p.key.startswith(address)]
-        explanation = explain_instance(
+        explanation = explain_with_reasons(
             self._registry.catalog, ref, self._registry.now(), past_events, with_authors=with_authors
-        )
+        ).response
         return make_json_response(
             ExplainedInstance(
                 key=ref.key,

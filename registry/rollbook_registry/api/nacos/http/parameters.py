@@ -7,7 +7,6 @@ ignored.
 
 import math
 import re
-from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, NoReturn
 
@@ -66,10 +65,10 @@ class Parameters:
         form: The raw form body, decoded as Latin-1.
     """
 
-    __slots__ = ("_values",)
+    __slots__ = ("values",)
 
     def __init__(self, query: str, form: str = "") -> None:
-        self._values: dict[str, str] = {}
+        self.values: dict[str, str] = {}
         for text in (query, form):
             if text:
                 self._parse_pairs(text)
@@ -79,7 +78,7 @@ class Parameters:
             raise NacosError(
                 f"the request exceeds the limit of {MAX_PARAMETERS} parameters", code=NacosErrorCode.INVALID
             )
-        values = self._values
+        values = self.values
         for pair in text.split("&"):
             name, _, value = pair.partition("=")
             if "%" in value or "+" in value or not value.isascii():
@@ -91,7 +90,7 @@ class Parameters:
 
     def with_parameters(self, values: dict[str, str]) -> Parameters:
         parameters = Parameters.__new__(Parameters)
-        parameters._values = self._values | values  # noqa: SLF001  # another instance of this class
+        parameters.values = self.values | values
         return parameters
 
     def with_spring_booleans(self) -> Parameters:
@@ -110,21 +109,17 @@ class Parameters:
     def __contains__(self, name: str) -> bool:
         return bool(self.get_text(name))
 
-    @property
-    def values(self) -> Mapping[str, str]:
-        return self._values
-
     def get_untrimmed(self, name: str) -> str:
-        return self._values.get(name, "")
+        return self.values.get(name, "")
 
     def get_text(self, name: str, default: str = "") -> str:
-        return self._values.get(name, "").strip() or default
+        return self.values.get(name, "").strip() or default
 
     # Nacos has three different messages for a missing parameter, depending on which layer reads it.
 
     def require_text(self, name: str) -> str:
         """Return a required parameter, or raise the error that the Nacos v1 handlers use."""
-        return self._values.get(name, "").strip() or _raise_missing(f"Param '{name}' is required.")
+        return self.values.get(name, "").strip() or _raise_missing(f"Param '{name}' is required.")
 
     def require_spring(self, name: str) -> str:
         """Return a required parameter, or raise the error that Nacos uses for Spring-bound parameters."""

@@ -11,7 +11,7 @@ from rollbook_registry.naming.containers.staggered_index import PADDING
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.naming.model.merge import MergeRule
 from rollbook_registry.naming.model.record_kinds import Override, OverrideChange, PersistentInstanceChange
-from rollbook_registry.naming.reports.explanations import explain_instance
+from rollbook_registry.naming.reports.explanations import explain_with_reasons
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
 
 POD = {"owner": "u"}
@@ -238,7 +238,7 @@ RULE_SCENARIOS = [
 
 
 def explained(state, ref=None):
-    return explain_instance(state.catalog, ref or a_ref(), state.now)
+    return explain_with_reasons(state.catalog, ref or a_ref(), state.now).response
 
 
 @pytest.mark.parametrize(
