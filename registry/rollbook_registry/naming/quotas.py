@@ -260,14 +260,11 @@ class QuotaChecks:
 
     def _metadata_growth(self, id_: LeaseId, entry: Entry) -> int:
         ref = entry.ref
-        group = self._groups.get(group_key(ref))
-        if group is None:
-            return 0
         # Do not compare with the instance that callers see, because an override or the operator can change
         # its metadata.
         previous = [
             other.entry.metadata
-            for other in group.entries
+            for other in self._groups.get_entries(group_key(ref))
             if other.ref == ref and (entry.owner or self._is_replaced_by(id_, other))
         ]
         if not previous or entry.metadata in previous or self._find_listed(ref) is None:
@@ -284,13 +281,11 @@ class QuotaChecks:
 
     def _is_known_instance(self, id_: LeaseId, entry: Entry) -> bool:
         """Return whether the instance already counts toward the quotas."""
-        group = self._groups.get(group_key(entry.ref))
-        if group is None:
-            return False
+        others = self._groups.get_entries(group_key(entry.ref))
         if entry.owner:
             endpoint = (entry.service_key, entry.ip, entry.port)
-            return any((e.entry.service_key, e.entry.ip, e.entry.port) == endpoint for e in group.entries)
-        return any(other.entry == entry or self._is_replaced_by(id_, other) for other in group.entries)
+            return any((e.entry.service_key, e.entry.ip, e.entry.port) == endpoint for e in others)
+        return any(other.entry == entry or self._is_replaced_by(id_, other) for other in others)
 
     def _is_duplicate_entry(self, id_: LeaseId, entry: Entry) -> bool:
         """Return whether other leases will keep a copy of the entry, so its metadata counts twice."""

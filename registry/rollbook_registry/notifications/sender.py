@@ -15,6 +15,7 @@ from yarl import URL
 from rollbook.net.tls_context import get_system_context
 from rollbook_common.net.tls import FileReloader
 from rollbook_common.program.log_throttle import LogThrottle
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.notifications import formats
 from rollbook_registry.notifications.event_queue import NotificationQueue, encode_message
@@ -105,8 +106,7 @@ class Notifier:
             try:
                 yield
                 self._is_stopping.set()
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._is_idle.wait(), FLUSH_TIMEOUT)
+                await wait_for_event(self._is_idle, FLUSH_TIMEOUT)
             finally:
                 await stop_task(task)
                 if self._unsent_events:
@@ -119,9 +119,7 @@ class Notifier:
                 # The rate limit has enough headroom to send one message early at shutdown, instead of
                 # dropping it.
                 delay = max(BURST_DELAY, self._next_message_at - time.monotonic())
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(delay):
-                        await self._is_stopping.wait()
+                await wait_for_event(self._is_stopping, delay)
                 self._is_stopping.clear()
                 self._next_message_at = 0.0
             body, events = self._queue.take(is_chat=self._receiver.load_current().is_chat)

@@ -117,6 +117,13 @@ class PrivilegedAccounts(NamedTuple):
     administrators: frozenset[str] = frozenset()
     bridge: str = ""
 
+    def find_role(self, account: str) -> Role | None:
+        if account == self.operator:
+            return Role.OPERATOR
+        if account in self.administrators:
+            return Role.ADMINISTRATOR
+        return Role.BRIDGE if account == self.bridge else None
+
 
 ANONYMOUS_CLIENT: Final = ClientIdentity(Role.ANONYMOUS, "anonymous")
 UNRESTRICTED_CLIENT: Final = ClientIdentity(Role.UNRESTRICTED, "local")
@@ -182,12 +189,8 @@ def make_identity_from_token_review(
 def _make_service_account_identity(
     account: str, pod: str, uid: str, expires: float, accounts: PrivilegedAccounts
 ) -> ClientIdentity:
-    if account == accounts.operator:
-        return ClientIdentity(Role.OPERATOR, account, uid, expires)
-    if account in accounts.administrators:
-        return ClientIdentity(Role.ADMINISTRATOR, account, uid, expires)
-    if account == accounts.bridge:
-        return ClientIdentity(Role.BRIDGE, account, uid, expires)
+    if role := accounts.find_role(account):
+        return ClientIdentity(role, account, uid, expires)
     if uid:
         return ClientIdentity(Role.POD, f"{account} ({pod})", uid, expires)
     return ClientIdentity(Role.ACCOUNT, account, "", expires)

@@ -147,8 +147,7 @@ class InstanceChecks:
         return None if newest is None else newest.alive
 
     def _find_results(self, ref: EntryRef) -> list[LeaseEntry]:
-        group = self._registry.catalog.groups.get(group_key(ref))
-        entries = group.entries if group is not None else ()
+        entries = self._registry.catalog.groups.get_entries(group_key(ref))
         return [entry for entry in entries if entry.kind.is_checker and entry.ref == ref]
 
     def _remove_results(self, refs: list[EntryRef]) -> None:

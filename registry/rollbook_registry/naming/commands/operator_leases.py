@@ -59,8 +59,7 @@ class OperatorCommands:
             )
 
     def check_not_refused_by_operator(self, ref: EntryRef) -> None:
-        group = self._groups.get(group_key(ref)) if ref.owner else None
-        if group is not None and is_refused_by_operator(group.entries, ref):
+        if ref.owner and is_refused_by_operator(self._groups.get_entries(ref.owner), ref):
             raise Problem(
                 "forbidden",
                 "this pod is managed by the operator, and its manifest does not declare this instance",
@@ -100,8 +99,7 @@ class OperatorCommands:
         """Record the results of the registry's own probes of :meth:`unverified_entries`."""
         for ref, alive in reachable.items():
             # Find the entry through the pod's group to avoid scanning all leases.
-            group = self._groups.get(group_key(ref))
-            for lease_entry in group.entries if group is not None else ():
+            for lease_entry in self._groups.get_entries(group_key(ref)):
                 lease = self._leases.by_id[lease_entry.lease]
                 if (
                     lease_entry.ref == ref

@@ -24,12 +24,10 @@ class PodRemovalCommands:
     _leases: LeaseTable
 
     def mark_pods_terminating(self, uids: Iterable[str], now: float) -> None:
-        self.record_ended_pods([PodRecord(uid=uid) for uid in uids], now)
-        self._leases.commit_command(now)
+        self.apply_pod_records([PodRecord(uid=uid) for uid in uids], now)
 
     def fence_pods(self, pods: Iterable[GonePod], now: float) -> None:
-        self.record_ended_pods([PodRecord(uid=pod.uid, fenced=True, ips=pod.ips) for pod in pods], now)
-        self._leases.commit_command(now)
+        self.apply_pod_records([PodRecord(uid=pod.uid, fenced=True, ips=pod.ips) for pod in pods], now)
 
     def apply_pod_records(self, records: Iterable[PodRecord], now: float) -> None:
         self.record_ended_pods(records, now)
@@ -73,8 +71,7 @@ class PodRemovalCommands:
 
         Entries owned by other replicas are removed only if they are orphans or ``any_replica`` is true.
         """
-        group = self._groups.get(key)
-        for lease_entry in group.entries if group else ():
+        for lease_entry in self._groups.get_entries(key):
             lease = self._leases.by_id[lease_entry.lease]
             own = lease.origin == self._leases.ordinal
             if not (own or any_replica or lease.orphan) or not lease.kind.expires:

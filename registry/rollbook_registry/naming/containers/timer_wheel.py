@@ -35,11 +35,7 @@ class TimerWheel[K]:
         if known is not None:
             if slot >= known:
                 return
-            # Delete empty slots, which would otherwise accumulate when an instance's health flaps.
-            keys = self._slots[known]
-            del keys[key]
-            if not keys:
-                del self._slots[known]
+            self.cancel_key(key)
         self._slot_of[key] = slot
         others = self._slots.get(slot)
         if others is None:
@@ -64,6 +60,7 @@ class TimerWheel[K]:
     def cancel_key(self, key: K) -> None:
         slot = self._slot_of.pop(key, None)
         if slot is not None:
+            # Delete empty slots, which would otherwise accumulate when an instance's health flaps.
             keys = self._slots[slot]
             del keys[key]
             if not keys:

@@ -37,8 +37,7 @@ def find_drifting_pods(
 ) -> Iterator[DriftingPod]:
     """Yield the pods that are drifting when iteration starts. The catalog can change in the meantime."""
     for kind, uid, seconds in list(_iterate_drift(catalog, now, stuck_after)):
-        group = catalog.groups.get(uid)
-        entries = [e.entry for e in group.entries if can_read(e.ref.service_key)] if group is not None else []
+        entries = [e.entry for e in catalog.groups.get_entries(uid) if can_read(e.ref.service_key)]
         if not entries and can_read is not any_service:
             continue
         yield DriftingPod(

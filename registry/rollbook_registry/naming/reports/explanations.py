@@ -73,9 +73,8 @@ def explain_with_reasons(
     privacy = None
     if listed is None:
         state, reasons = "not listed", _list_reasons_for_absence(ref, decisions, pod, events)
-        if pod_reason is not None:
-            pod_group = catalog.groups.get(nacos_pod.uid) if nacos_pod is not None else None
-            reasons = _list_exclusions(pod_group.entries if pod_group is not None else ()) or [pod_reason]
+        if nacos_pod is not None and pod_reason is not None:
+            reasons = _list_exclusions(catalog.groups.get_entries(nacos_pod.uid)) or [pod_reason]
     else:
         state = "healthy" if listed.healthy else "unhealthy"
         reasons = _list_reasons_for_state(ref, listed, decisions, overridden_by, pod_reason)

@@ -34,10 +34,9 @@ class Selection:
         # The operator reports a Nacos pod's address only if no other pod shares it, so all ports of that
         # address belong to the pod. Any other pod may be on the host network, so select only the ports that
         # it has registered.
-        group = catalog.groups.get(uid)
         self.pods.add(uid)
         self.endpoints.update((ip, None) for ip in catalog.groups.nacos_pods.list_addresses(uid))
-        self.endpoints.update((e.ref.ip, e.ref.port) for e in (group.entries if group else ()))
+        self.endpoints.update((e.ref.ip, e.ref.port) for e in catalog.groups.get_entries(uid))
 
     def add_instance(self, catalog: Catalog, ip: str, port: int, owner: str) -> None:
         """Add an instance's pod, or its address and port if the pod is unknown."""
@@ -71,8 +70,7 @@ def _get_pod_name(catalog: Catalog, uid: str) -> str:
     """Return ``NAMESPACE/NAME``. If the operator has not reported the pod, return its name or nothing."""
     if (nacos_pod := catalog.groups.nacos_pods.find_pod(uid)) is not None:
         return nacos_pod.full_name
-    group = catalog.groups.get(uid)
-    entries = [e.entry for e in group.entries] if group else []
+    entries = [e.entry for e in catalog.groups.get_entries(uid)]
     entries.sort(key=lambda entry: not entry.kubernetes_namespace)
     # The operator and the sidecar use instance IDs of the form service:port:pod.
     named = (e for e in entries if e.instance_id.count(":") > 1)

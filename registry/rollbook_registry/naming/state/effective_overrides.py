@@ -127,8 +127,7 @@ def find_counterpart_owner(groups: EntryGroups, ref: EntryRef) -> str:
     ``ref`` is the key that the application registered. If there is no such pod, return an empty string.
     """
     pod = _find_pod(groups, ref)
-    group = groups.get(pod)
-    ports = {(e.ref.service_key, e.ref.port) for e in group.entries} if group is not None else set()
+    ports = {(e.ref.service_key, e.ref.port) for e in groups.get_entries(pod)}
     return pod if (ref.service_key, ref.port) in ports else ""
 
 

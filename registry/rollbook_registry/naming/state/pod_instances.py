@@ -103,13 +103,11 @@ def _is_duplicate(groups: EntryGroups, pod: NacosPod, ref: EntryRef) -> bool:
     Exclusion entries are included, so that ``rollbook.io/register: "false"`` also takes the application's own
     registration of that port out of service.
     """
-    group = groups.get(pod.uid)
-    if group is None:
-        return False
-    if pod.report.silent and all(e.entry.beats_required for e in group.entries):
+    entries = groups.get_entries(pod.uid)
+    if pod.report.silent and all(e.entry.beats_required for e in entries):
         return False  # both the operator and the sidecar are gone, so the address may belong to a new pod
     # As in the merge rules, the sidecar's entries apply only if the operator has no entries for the pod.
-    declared = [e for e in group.entries if e.kind.is_operator] or group.entries
+    declared = [e for e in entries if e.kind.is_operator] or entries
     return any((e.ref.service_key, e.ref.port) == (ref.service_key, ref.port) for e in declared)
 
 

@@ -102,5 +102,4 @@ def select_override(
 
 
 def _list_registrations(groups: EntryGroups, ref: EntryRef) -> list[LeaseEntry]:
-    group = groups.get(ref)
-    return [e for e in group.entries if e.kind.is_publisher] if group is not None else []
+    return [e for e in groups.get_entries(ref) if e.kind.is_publisher]

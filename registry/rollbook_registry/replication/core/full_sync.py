@@ -7,6 +7,7 @@ the transfer reach the peer as regular changes.
 
 from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -65,7 +66,9 @@ def make_stream_parts(
 def _make_lease_parts(
     stream: ReplicationStream, ids: list[LeaseId], pull_id: int, *, max_records: int, max_bytes: int
 ) -> Iterator[PullPart]:
-    boot, seq, origin = stream.boot, stream.seq, stream.origin
+    make_part = partial(
+        PullPart, n=pull_id, origin=stream.origin, boot=stream.boot, seq=stream.seq, whole=True
+    )
     index = 0
     batch: list[LeaseWrite] = []
     size = records = 0
@@ -74,9 +77,7 @@ def _make_lease_parts(
         if copy is None:
             continue  # the lease ended after the transfer began
         if batch and (size + copy.size > max_bytes or records + len(copy) + 1 > max_records):
-            yield PullPart(
-                n=pull_id, origin=origin, index=index, boot=boot, seq=seq, whole=True, writes=batch
-            )
+            yield make_part(index=index, writes=batch)
             index, batch, size, records = index + 1, [], 0, 0
             # The generator was suspended, so the lease may have changed.
             copy = stream.copies.get(id_)
@@ -88,22 +89,11 @@ def _make_lease_parts(
             records += len(write.put) + 1
             if not more:
                 break
-            yield PullPart(
-                n=pull_id,
-                origin=origin,
-                index=index,
-                boot=boot,
-                seq=seq,
-                whole=True,
-                writes=batch,
-                split=True,
-            )
+            yield make_part(index=index, writes=batch, split=True)
             index, batch, size, records = index + 1, [], 0, 0
             if stream.copies.get(id_) is not copy:
                 break  # the lease was replaced, and the peer receives the new version as a change
-    yield PullPart(
-        n=pull_id, origin=origin, index=index, boot=boot, seq=seq, whole=True, writes=batch, last=True
-    )
+    yield make_part(index=index, writes=batch, last=True)
 
 
 def make_pod_parts(records: list[PodRecord], pull_id: int, *, max_records: int) -> Iterator[PullPart]:

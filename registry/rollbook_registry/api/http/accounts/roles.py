@@ -403,12 +403,8 @@ class RolesApi:
         return make_user_identity(name, admin=user.admin)
 
     def _make_account_identity(self, account: str) -> ClientIdentity:
-        if account == self._accounts.operator:
-            return ClientIdentity(Role.OPERATOR, account)
-        is_administrator = account in self._accounts.administrators
-        if account == self._accounts.bridge and not is_administrator:
-            return ClientIdentity(Role.BRIDGE, account)
-        return ClientIdentity(Role.ADMINISTRATOR if is_administrator else Role.POD, account)
+        """Return the identity of the account's pods, without the name of a particular pod."""
+        return ClientIdentity(self._accounts.find_role(account) or Role.POD, account)
 
 
 def _keep_resources[AnyGrant: Grant | ServiceGrant](

@@ -13,13 +13,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import structlog
 
-from rollbook.errors import Problem, bad_size
+from rollbook.errors import bad_size
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, Entry, EntryRef, Instance
 from rollbook.model.identifiers import NO_PORT, LeaseId, ServiceKey, format_instance_key, unmap_ipv4
 from rollbook.model.records import PersistentInstance
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
 from rollbook_registry.api.declarations.route_types import HttpReply
-from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.client_kinds import CallerKind, find_client_kind
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.call_types import PreparedCall
@@ -27,7 +26,7 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches
 from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_entry
-from rollbook_registry.api.nacos.http.parameters import Parameters, parse_nacos_metadata
+from rollbook_registry.api.nacos.http.parameters import Parameters, parse_json_parameter, parse_nacos_metadata
 from rollbook_registry.api.nacos.http.response_formats import V1, RequestContext, V1Codec
 from rollbook_registry.api.nacos.instance_normalization import (
     InstanceInput,
@@ -284,7 +283,7 @@ class InstanceHandlers:
         if not text:
             ref = _read_ref(parameters)
             return NacosHeartbeat(ref, http_lease_id(ref))
-        info = _parse_json_parameter("beat", text, _BeatInfo)
+        info = parse_json_parameter("beat", text, _BeatInfo)
         entry = InstanceInput(
             ip=info.ip,
             port=info.port,
@@ -602,7 +601,7 @@ class InstanceHandlers:
         instances = service.instances if service is not None else {}
         text = parameters.get_text("instances")
         named = (
-            _parse_json_parameter("instances", text, list[_BatchTarget]) if text not in {"", "null"} else []
+            parse_json_parameter("instances", text, list[_BatchTarget]) if text not in {"", "null"} else []
         )
         if named:
             _check_batch_size(len(named))
@@ -730,7 +729,7 @@ def list_named_addresses(parameters: Parameters) -> list[str]:
     """Return every address that a request could apply to. A heartbeat has one in its ``beat`` parameter."""
     addresses = [parameters.get_text("ip")]
     if text := parameters.get_text("beat"):
-        addresses.append(_parse_json_parameter("beat", text, _BeatInfo).ip)
+        addresses.append(parse_json_parameter("beat", text, _BeatInfo).ip)
     return [normalize_ip(ip) for ip in addresses if ip]
 
 
@@ -764,15 +763,6 @@ def _check_batch_size(count: int) -> None:
         raise NacosError(
             f"cannot update {count} instances in one request: the limit is {MAX_BATCH_INSTANCES}"
         )
-
-
-def _parse_json_parameter[T](name: str, text: str, type_: type[T]) -> T:
-    try:
-        return lenient_json.decode_lenient_json(text, type_)
-    except Problem as problem:
-        raise NacosError(
-            f"Param '{name}' is illegal: {problem.detail}", code=NacosErrorCode.INVALID
-        ) from None
 
 
 def _adapt_query(query: ServiceInfoQuery, user_agent: str) -> ServiceInfoQuery:

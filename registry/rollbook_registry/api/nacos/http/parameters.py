@@ -191,6 +191,15 @@ class Parameters:
         return parse_nacos_metadata(self.get_text("metadata"))
 
 
+def parse_json_parameter[T](name: str, text: str, type_: type[T]) -> T:
+    try:
+        return lenient_json.decode_lenient_json(text, type_)
+    except Problem as problem:
+        raise NacosError(
+            f"Param '{name}' is illegal: {problem.detail}", code=NacosErrorCode.INVALID
+        ) from None
+
+
 def parse_nacos_metadata(text: str) -> dict[str, str]:
     """Parse a JSON object or pairs such as ``a=1,b=2``. The result is cached and must not be modified."""
     return _cached_metadata(text) if len(text) <= MAX_CACHED_LENGTH else _parse_metadata_text(text)

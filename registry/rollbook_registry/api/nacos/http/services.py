@@ -27,10 +27,9 @@ from rollbook.model.records import (
 )
 from rollbook_common.program.pacing import run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
-from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.parameters import Parameters, parse_nacos_boolean
+from rollbook_registry.api.nacos.http.parameters import Parameters, parse_json_parameter, parse_nacos_boolean
 from rollbook_registry.api.nacos.http.response_formats import V1, RequestContext
 from rollbook_registry.api.nacos.service_info import HostInfo
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
@@ -169,12 +168,7 @@ class ServiceHandlers:
         await self._record_writer.update_service_settings(key, change)
 
     def _parse_health_checker(self, text: str, port: int | None) -> Check:
-        try:
-            checker = lenient_json.decode_lenient_json(text, HealthChecker)
-        except Problem as problem:
-            raise NacosError(
-                f"Param 'healthChecker' is illegal: {problem.detail}", code=NacosErrorCode.INVALID
-            ) from None
+        checker = parse_json_parameter("healthChecker", text, HealthChecker)
         check_type = checker.type.lower()
         if check_type not in HEALTH_CHECK_TYPES:
             accepted = ", ".join(HEALTH_CHECK_TYPES).upper()

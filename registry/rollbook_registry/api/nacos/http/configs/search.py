@@ -130,7 +130,7 @@ class ConfigSearchHandlers:
                 accepted=f"a pageSize below {len(shown)}",
             )
         tenant = get_tenant(parameters)
-        items = (_describe_config(config, tenant) | {"md5": None} for config in shown)
+        items = (_describe_config(config, tenant) for config in shown)
         codec = V1_CONFIGS if request.codec is V1_CONFIGS else V1
         return await codec.encode_large_result(make_page(len(found), page, items))
 
