@@ -22,7 +22,7 @@ from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 from rollbook_registry.naming.expiry import LeaseExpiry
-from rollbook_registry.naming.model.events import LeaseChanged, LeaseDeadline
+from rollbook_registry.naming.model.events import InstanceRegistered, LeaseChanged, LeaseDeadline
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.quotas import Quotas
@@ -102,7 +102,7 @@ def _make_expiry(catalog: Catalog, timer_wheel: TimerWheel[LeaseId]) -> LeaseExp
 def _drain(catalog: Catalog, expiry: LeaseExpiry) -> None:
     """Process the catalog's events as the registry does."""
     for event in catalog.take_combined_events():
-        if isinstance(event, LeaseDeadline):
+        if isinstance(event, LeaseDeadline | InstanceRegistered):
             expiry.schedule_lease_check(event)
         elif isinstance(event, LeaseChanged):
             expiry.cancel_lease_check(event)
