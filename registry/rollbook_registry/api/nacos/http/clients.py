@@ -14,7 +14,7 @@ from rollbook.model.identifiers import LeaseId, ServiceKey, format_url_host
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.errors import not_found
 from rollbook_registry.api.nacos.http.parameters import Parameters
 from rollbook_registry.api.nacos.http.response_formats import TEXT, RequestContext
 from rollbook_registry.naming.model.leases import HTTP_LEASE_PREFIX
@@ -219,7 +219,7 @@ class ClientHandlers:
         if not any(c.id == id_ for c in self._context.iter_clients()) and not any(
             s.client_id == id_ for s in self._context.iter_subscriptions()
         ):
-            raise NacosError(f"clientId [ {id_} ] not exist", status=404, code=NacosErrorCode.NOT_FOUND)
+            raise not_found(f"clientId [ {id_} ] not exist")
 
     async def _find_client_refs(self, id_: str) -> list[tuple[EntryRef, float]]:
         """Return a client's instances, each with the time of its last heartbeat."""

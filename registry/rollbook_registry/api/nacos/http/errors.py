@@ -59,6 +59,14 @@ class NacosError(Exception):
         self.from_parameter_filter = from_parameter_filter
 
 
+def invalid_request(text: str) -> NacosError:
+    return NacosError(text, code=NacosErrorCode.INVALID)
+
+
+def not_found(text: str) -> NacosError:
+    return NacosError(text, status=404, code=NacosErrorCode.NOT_FOUND)
+
+
 def illegal_parameter(name: str, reason: str = service_names.ILLEGAL_CHARACTERS) -> NacosError:
     return NacosError(
         service_names.illegal_parameter_message(name, reason),

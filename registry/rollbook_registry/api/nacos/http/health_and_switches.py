@@ -14,7 +14,7 @@ from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.errors import NacosError, invalid_request
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.http.response_formats import TEXT, V1, RequestContext
 from rollbook_registry.api.serving.prometheus_formats import make_metrics_response
@@ -106,10 +106,9 @@ class NacosSwitches:
 
 def _switch_not_changeable(name: str, current_value: str) -> NacosError:
     state = f"is set to {current_value}" if current_value else "is unknown"
-    return NacosError(
+    return invalid_request(
         f"switch '{name}' {state} and cannot be changed through the Nacos API; "
-        "use the registry settings instead",
-        code=NacosErrorCode.INVALID,
+        "use the registry settings instead"
     )
 
 

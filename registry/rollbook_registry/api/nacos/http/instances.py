@@ -22,7 +22,7 @@ from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.client_kinds import CallerKind, find_client_kind
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.call_types import PreparedCall
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, invalid_request, not_found
 from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches
 from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_entry
@@ -260,9 +260,8 @@ class InstanceHandlers:
     def prepare_heartbeat(self, parameters: Parameters, codec: V1Codec) -> PreparedCall:
         """Prepare a heartbeat. The response uses the v1 format even in v2."""
         if codec is not V1 and GROUP_SEPARATOR not in parameters.require_typed("serviceName"):
-            raise NacosError(
-                "Param 'serviceName' is illegal, it should be format as 'groupName@@serviceName'",
-                code=NacosErrorCode.INVALID,
+            raise invalid_request(
+                "Param 'serviceName' is illegal, it should be format as 'groupName@@serviceName'"
             )
         return self._prepare_heartbeat_reply(self._read_heartbeat(parameters))
 
@@ -630,7 +629,7 @@ class InstanceHandlers:
             service = grouped_service_name(ref.service_key)
             raise NacosError(f"health check is still working, service: {service}, cluster: {ref.cluster}")
         if definition is None:
-            raise NacosError("no matched ip found!", status=404, code=NacosErrorCode.NOT_FOUND)
+            raise not_found("no matched ip found!")
 
         def change(known: PersistentInstance) -> PersistentInstance:
             entry = msgspec.structs.replace(known.entry, alive=healthy)
@@ -712,16 +711,12 @@ class InstanceHandlers:
         service = self._registry.catalog.get_service(ref.service_key)
         if service is None or not service.instances:
             name = grouped_service_name(ref.service_key)
-            raise NacosError(
-                f"no ips found for cluster {ref.cluster} in service {name}",
-                status=404,
-                code=NacosErrorCode.NOT_FOUND,
-            )
+            raise not_found(f"no ips found for cluster {ref.cluster} in service {name}")
         found = service.instances.get(format_instance_key(ip=ref.ip, port=ref.port, cluster=ref.cluster))
         if found is None:
             found = next((i for i in self._instances_at_endpoint(ref) if i.cluster == ref.cluster), None)
         if found is None:
-            raise NacosError("no matched ip found!", status=404, code=NacosErrorCode.NOT_FOUND)
+            raise not_found("no matched ip found!")
         return found
 
 

@@ -16,7 +16,12 @@ from rollbook.model.limits import ACCEPTED_METADATA, MAX_METADATA_BYTES, MAX_WEI
 from rollbook.model.name_caches import cache_names
 from rollbook_registry.api.nacos import lenient_json, service_names
 from rollbook_registry.api.nacos.context import page_slice
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
+from rollbook_registry.api.nacos.http.errors import (
+    NacosError,
+    NacosErrorCode,
+    illegal_parameter,
+    invalid_request,
+)
 from rollbook_registry.api.percent_encoding import decode_form_value
 
 FORM_CONTENT_TYPE: Final = "application/x-www-form-urlencoded"
@@ -75,9 +80,7 @@ class Parameters:
 
     def _parse_pairs(self, text: str) -> None:
         if len(text) > MAX_PARAMETERS and text.count("&") >= MAX_PARAMETERS:
-            raise NacosError(
-                f"the request exceeds the limit of {MAX_PARAMETERS} parameters", code=NacosErrorCode.INVALID
-            )
+            raise invalid_request(f"the request exceeds the limit of {MAX_PARAMETERS} parameters")
         values = self.values
         for pair in text.split("&"):
             name, _, value = pair.partition("=")
@@ -101,9 +104,7 @@ class Parameters:
             if text == "1":
                 ones[name] = "true"
             elif text and not parse_nacos_boolean(text) and text.lower() not in _FALSE_WORDS:
-                raise NacosError(
-                    f"invalid {name} '{text}': must be true or false", code=NacosErrorCode.INVALID
-                )
+                raise invalid_request(f"invalid {name} '{text}': must be true or false")
         return self.with_parameters(ones) if ones else self
 
     def __contains__(self, name: str) -> bool:
@@ -195,9 +196,7 @@ def parse_json_parameter[T](name: str, text: str, type_: type[T]) -> T:
     try:
         return lenient_json.decode_lenient_json(text, type_)
     except Problem as problem:
-        raise NacosError(
-            f"Param '{name}' is illegal: {problem.detail}", code=NacosErrorCode.INVALID
-        ) from None
+        raise invalid_request(f"Param '{name}' is illegal: {problem.detail}") from None
 
 
 def parse_nacos_metadata(text: str) -> dict[str, str]:
@@ -209,10 +208,9 @@ def _parse_metadata_text(text: str) -> dict[str, str]:
     if not text:
         return {}
     if len(text) > MAX_METADATA_LENGTH:
-        raise NacosError(
+        raise invalid_request(
             f"invalid metadata ({len(text)} characters): must be {ACCEPTED_METADATA}, "
-            f"encoded in at most {MAX_METADATA_LENGTH} characters",
-            code=NacosErrorCode.INVALID,
+            f"encoded in at most {MAX_METADATA_LENGTH} characters"
         )
     metadata = _parse_metadata_json(text)
     if metadata is not None:
@@ -256,7 +254,7 @@ def _raise_missing(text: str) -> NoReturn:
 
 
 def _invalid_number(text: str) -> NacosError:
-    return NacosError(f'For input string: "{text}"', code=NacosErrorCode.INVALID)
+    return invalid_request(f'For input string: "{text}"')
 
 
 def decode_percent(text: str) -> str:
@@ -266,7 +264,7 @@ def decode_percent(text: str) -> str:
         reason = "a parameter is not valid UTF-8"
     except ValueError:
         reason = "invalid percent-encoding in a parameter: encode a literal '%' as %25"
-    raise NacosError(reason, code=NacosErrorCode.INVALID)
+    raise invalid_request(reason)
 
 
 _cached_decode_percent: Final = cache_names(maxsize=4096)(decode_percent)

@@ -14,7 +14,7 @@ import msgspec
 from aiohttp import web
 
 from rollbook_registry.api.declarations.route_types import JSON, HttpReply
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, invalid_request
 from rollbook_registry.api.nacos.http.parameters import Parameters
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod
 from rollbook_registry.api.serving.json_stream import encode_in_parts, make_large_response
@@ -84,7 +84,7 @@ class V1ConfigCodec(V1Codec):
         if text := parameters.get_text(name):
             return text
         if name in parameters.values:
-            raise NacosError(f"invalid {name} : ", code=NacosErrorCode.INVALID)
+            raise invalid_request(f"invalid {name} : ")
         text = f"Required request parameter '{name}' for method parameter type {type_} is not present"
         raise NacosError(text, code=NacosErrorCode.MISSING, status=500)
 

@@ -22,7 +22,7 @@ from rollbook.errors import Problem
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_common.nacos.permission_resources import ADMINISTRATOR_ROLE, NAMING, parse_resource
 from rollbook_common.program.pacing import paced
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.errors import NacosError, invalid_request
 from rollbook_registry.api.nacos.http.response_formats import RequestContext
 from rollbook_registry.api.nacos.http.users import (
     ignore_unknown_names,
@@ -230,7 +230,7 @@ def _prepare_addition(name: str, role: RoleRecord | None) -> RoleRecord:
 
 
 def _make_reserved_error(name: str) -> NacosError:
-    return _refuse(
+    return invalid_request(
         f"role '{name}' has a special meaning in Rollbook, and this registry uses it; choose another role "
         "name, or manage this role with `rollbook roles`"
     )
@@ -248,16 +248,16 @@ def _read_permission(request: RequestContext) -> tuple[str, _Permission]:
     name = codec.require(parameters, "role")
     resource, action = codec.require(parameters, "resource"), codec.require(parameters, "action")
     if name == ADMINISTRATOR_ROLE:
-        raise _refuse(f"{name} always has full access, so permissions have no effect on it")
+        raise invalid_request(f"{name} always has full access, so permissions have no effect on it")
     access = _ACCESS_BY_ACTION.get(action)
     if access is None:
-        raise _refuse(f"invalid action {action!r}: must be one of {', '.join(_ACCESS_BY_ACTION)}")
+        raise invalid_request(f"invalid action {action!r}: must be one of {', '.join(_ACCESS_BY_ACTION)}")
     return name, _parse_resource(resource, access)
 
 
 def _parse_resource(resource: str, access: str) -> _Permission:
     if (parsed := parse_resource(resource)) is None:
-        raise _refuse(f"invalid resource {resource!r}: must be {ACCEPTED_RESOURCE}")
+        raise invalid_request(f"invalid resource {resource!r}: must be {ACCEPTED_RESOURCE}")
     fields: dict[str, Any] = {"access": access, "namespace": parsed.namespace, "group": parsed.group}
     grant: _Permission
     if parsed.type == NAMING:
@@ -267,7 +267,7 @@ def _parse_resource(resource: str, access: str) -> _Permission:
     try:
         check_grant(grant)
     except Problem as problem:
-        raise _refuse(
+        raise invalid_request(
             f"invalid resource {resource!r} ({problem.detail}): must be {ACCEPTED_RESOURCE}"
         ) from None
     return grant if _format_resource(grant) == resource else msgspec.structs.replace(grant, resource=resource)
@@ -283,10 +283,6 @@ def _format_resource(grant: _Permission) -> str:
 
 def _list_grants(role: RoleRecord) -> tuple[_Permission, ...]:
     return (*role.grants, *role.service_grants)
-
-
-def _refuse(text: str) -> NacosError:
-    return NacosError(text, code=NacosErrorCode.INVALID)
 
 
 def _replace_or_drop(role: RoleRecord, **changes: Any) -> RoleRecord | None:

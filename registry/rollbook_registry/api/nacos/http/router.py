@@ -33,7 +33,11 @@ from rollbook_registry.api.nacos.http.clients import ClientHandlers
 from rollbook_registry.api.nacos.http.configs.call_table import make_config_calls
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant
 from rollbook_registry.api.nacos.http.configs.zip_uploads import read_upload
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, problem_to_nacos_error
+from rollbook_registry.api.nacos.http.errors import (
+    NacosError,
+    invalid_request,
+    problem_to_nacos_error,
+)
 from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches, ServerStateHandlers
 from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_query
@@ -557,7 +561,7 @@ async def _read_multipart_parameters(request: web.Request, call: NacosCall) -> d
         try:
             parameters[name] = content.decode()
         except UnicodeDecodeError:
-            raise NacosError(f"form field {name} is not valid UTF-8", code=NacosErrorCode.INVALID) from None
+            raise invalid_request(f"form field {name} is not valid UTF-8") from None
     return parameters
 
 

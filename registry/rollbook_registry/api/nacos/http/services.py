@@ -28,7 +28,7 @@ from rollbook.model.records import (
 from rollbook_common.program.pacing import run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.nacos.context import NacosContext
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, invalid_request, not_found
 from rollbook_registry.api.nacos.http.parameters import Parameters, parse_json_parameter, parse_nacos_boolean
 from rollbook_registry.api.nacos.http.response_formats import V1, RequestContext
 from rollbook_registry.api.nacos.service_info import HostInfo
@@ -172,14 +172,10 @@ class ServiceHandlers:
         check_type = checker.type.lower()
         if check_type not in HEALTH_CHECK_TYPES:
             accepted = ", ".join(HEALTH_CHECK_TYPES).upper()
-            raise NacosError(
-                f"invalid healthChecker.type {checker.type!r}: must be one of {accepted}",
-                code=NacosErrorCode.INVALID,
-            )
+            raise invalid_request(f"invalid healthChecker.type {checker.type!r}: must be one of {accepted}")
         if checker.headers:
-            raise NacosError(
-                "invalid healthChecker.headers: must be empty, because custom headers are not supported",
-                code=NacosErrorCode.INVALID,
+            raise invalid_request(
+                "invalid healthChecker.headers: must be empty, because custom headers are not supported"
             )
         path = f"/{checker.path.removeprefix('/')}" if check_type == "http" else "/"
         check = msgspec.structs.replace(
@@ -249,11 +245,7 @@ class ServiceHandlers:
     def _find_in_catalog(self, key: ServiceKey) -> Service:
         service = self._registry.catalog.get_service(key)
         if service is None:
-            raise NacosError(
-                f"service {grouped_service_name(key)} is not found!",
-                status=404,
-                code=NacosErrorCode.NOT_FOUND,
-            )
+            raise not_found(f"service {grouped_service_name(key)} is not found!")
         return service
 
     def _find_clusters(self, key: ServiceKey) -> list[str]:
@@ -369,7 +361,7 @@ class ServiceHandlers:
         cluster = parameters.require_spring("clusterName")
         service = self._find_in_catalog(key)
         if cluster not in _cluster_names(service):
-            raise NacosError(f"cluster {cluster} is not found!", status=404, code=NacosErrorCode.NOT_FOUND)
+            raise not_found(f"cluster {cluster} is not found!")
         found = await select_paced(
             service.instances.values(),
             lambda i: (i.cluster or DEFAULT_CLUSTER) == cluster,

@@ -20,7 +20,7 @@ from rollbook_registry.api.nacos.client_kinds import find_client_kind
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
 from rollbook_registry.api.nacos.http.configs.pagination import make_page, read_page
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.errors import NacosError, not_found
 from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, V1, RequestContext
 from rollbook_registry.api.nacos.http.services import HEALTH_CHECK_TYPES, NO_SELECTOR, ServiceHandlers
 from rollbook_registry.api.nacos.instance_normalization import normalize_ip
@@ -168,7 +168,7 @@ class ServiceHandlersV3(ServiceHandlers):
         found.sort(key=lambda i: (i.cluster or DEFAULT_CLUSTER) != DEFAULT_CLUSTER)
         for host in self._build_hosts(request, key, found):
             return host
-        raise NacosError("no matched ip found!", status=404, code=NacosErrorCode.NOT_FOUND)
+        raise not_found("no matched ip found!")
 
     def _find_cluster_instances(self, request: RequestContext) -> tuple[ServiceKey, list[Instance]]:
         request.parameters.require_typed("serviceName")
@@ -179,7 +179,7 @@ class ServiceHandlersV3(ServiceHandlers):
         cluster = request.parameters.get_cluster_name() or DEFAULT_CLUSTER
         found = [i for i in instances if (i.cluster or DEFAULT_CLUSTER) == cluster]
         if not found:
-            raise NacosError(f"cluster {cluster} is not found!", status=404, code=NacosErrorCode.NOT_FOUND)
+            raise not_found(f"cluster {cluster} is not found!")
         return key, found
 
     async def list_subscribers_v3(self, request: RequestContext) -> web.Response:

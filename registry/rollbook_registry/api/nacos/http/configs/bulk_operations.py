@@ -42,7 +42,10 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
     read_upload,
     split_into_batches,
 )
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, problem_to_nacos_error
+from rollbook_registry.api.nacos.http.errors import (
+    invalid_request,
+    problem_to_nacos_error,
+)
 from rollbook_registry.api.nacos.http.response_formats import (
     JSON_UTF8,
     V1_CONFIGS,
@@ -263,7 +266,7 @@ class ConfigTransferHandlers:
     async def import_configs_v3(self, request: RequestContext) -> dict[str, Any]:
         result = await self.import_configs(request)
         if result["code"] == NOTHING_TO_IMPORT:
-            raise NacosError(result["message"], code=NacosErrorCode.INVALID)
+            raise invalid_request(result["message"])
         report: dict[str, Any] = result["data"]
         return report
 

@@ -21,7 +21,7 @@ from rollbook_registry.api.nacos.http.configs.numeric_ids import (
 )
 from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY, make_page, read_page
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant, read_config_key
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, not_found
 from rollbook_registry.api.nacos.http.response_formats import V1_CONFIGS, RequestContext, encode_json
 from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.catalog import ConfigCatalog
@@ -189,7 +189,7 @@ class ConfigHistoryHandlersV3(ConfigHistoryHandlers):
 
     def _make_absent_reply(self, request: RequestContext) -> HttpReply:
         del request
-        raise NacosError("history entry not found", status=404, code=NacosErrorCode.NOT_FOUND)
+        raise not_found("history entry not found")
 
 
 def _format_time(seconds: float) -> str:

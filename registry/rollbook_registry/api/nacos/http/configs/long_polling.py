@@ -16,7 +16,7 @@ from rollbook_registry.api.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY
 from rollbook_registry.api.nacos.http.configs.read_and_publish import NOT_CACHED, find_config_client
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, invalid_request
 from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, RequestContext
 from rollbook_registry.api.serving.long_polls import LongPolls, has_disconnected
 from rollbook_registry.api.serving.middleware import record_http_rejection
@@ -101,9 +101,8 @@ class ConfigPollHandlers:
 
     async def poll_configs(self, request: RequestContext) -> HttpReply:
         if LISTENED_CONFIGS not in request.parameters:
-            raise NacosError(
-                f"invalid probeModify: {LISTENED_CONFIGS} is required and must be {_ACCEPTED_ENTRIES}",
-                code=NacosErrorCode.INVALID,
+            raise invalid_request(
+                f"invalid probeModify: {LISTENED_CONFIGS} is required and must be {_ACCEPTED_ENTRIES}"
             )
         # Never report changes to a client whose login was rejected. It could not fetch the new content, so it
         # would poll in a tight loop.

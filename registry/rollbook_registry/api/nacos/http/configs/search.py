@@ -19,7 +19,7 @@ from rollbook_registry.api.nacos.http.configs.history import format_gray_rule
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY, make_page, read_page
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant, read_config_key
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
+from rollbook_registry.api.nacos.http.errors import illegal_parameter, not_found
 from rollbook_registry.api.nacos.http.response_formats import V1, V1_CONFIGS, RequestContext
 from rollbook_registry.auth.audit import present_record
 from rollbook_registry.configs.config_center import ConfigCenter
@@ -57,9 +57,7 @@ class ConfigSearchHandlers:
     async def show_config_v3(self, request: RequestContext) -> dict[str, Any]:
         config = await self._find_formal(request)
         if config is None:
-            raise NacosError(
-                "Config not exist, please publish Config first.", status=404, code=NacosErrorCode.NOT_FOUND
-            )
+            raise not_found("Config not exist, please publish Config first.")
         record = self._center.present_record(config.record, request.identity)
         return {
             **_describe_config_v3(config),

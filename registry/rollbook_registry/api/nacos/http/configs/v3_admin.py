@@ -20,7 +20,7 @@ from rollbook_registry.api.nacos.http.configs.read_and_publish import (
     read_config_key,
 )
 from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.errors import invalid_request
 from rollbook_registry.api.nacos.http.response_formats import RequestContext
 from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.catalog import StoredConfig
@@ -49,7 +49,7 @@ class ConfigAdminHandlers:
     async def clone_configs(self, request: RequestContext) -> Any:
         result = await self._transfer.clone_configs(request, list[CloneItemV3])
         if result["code"] == NOTHING_SELECTED:
-            raise NacosError(result["message"], code=NacosErrorCode.INVALID)
+            raise invalid_request(result["message"])
         return result["data"]
 
     async def update_metadata(self, request: RequestContext) -> bool:
