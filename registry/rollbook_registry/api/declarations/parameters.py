@@ -32,6 +32,12 @@ from rollbook_registry.api.declarations.route_types import ParameterValues, Rout
 MAX_LONG_POLL: Final = 60.0
 
 
+def make_text_parameter(name: str, description: str) -> RouteParameter[str]:
+    return RouteParameter(
+        name=name, description=description, schema={"type": "string"}, parse_value=str, default=""
+    )
+
+
 def make_integer_parameter(
     name: str, default: int, *, minimum: int, maximum: int, description: str
 ) -> RouteParameter[int]:

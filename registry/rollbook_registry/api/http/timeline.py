@@ -16,6 +16,7 @@ from rollbook_common.api.timeline import KINDS, Suspects, Timeline
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_registry.api.declarations import parameters
 from rollbook_registry.api.declarations.api_request import ApiRequest
+from rollbook_registry.api.declarations.parameters import make_text_parameter
 from rollbook_registry.api.declarations.route_types import (
     ParameterValues,
     ResponseSpec,
@@ -54,12 +55,6 @@ def _make_time_parameter(name: str, description: str, default: float) -> RoutePa
     )
 
 
-def _make_text_parameter(name: str, description: str) -> RouteParameter[str]:
-    return RouteParameter(
-        name=name, description=description, schema={"type": "string"}, parse_value=str, default=""
-    )
-
-
 def _parse_kind(text: str) -> str:
     if text.lower() not in {"", *KINDS}:
         raise bad_value("kind", text, f"one of {', '.join(KINDS)}")
@@ -75,10 +70,10 @@ KIND: Final = RouteParameter(
 )
 SINCE: Final = _make_time_parameter("since", "The start of the period.", 0.0)
 UNTIL: Final = _make_time_parameter("until", "The exclusive end of the period.", math.inf)
-SERVICE_NAME: Final = _make_text_parameter(
+SERVICE_NAME: Final = make_text_parameter(
     "service", "Selects the services whose names contain this text, and the changes that have reached them."
 )
-AUTHOR: Final = _make_text_parameter("author", "Selects the authors whose names contain this text.")
+AUTHOR: Final = make_text_parameter("author", "Selects the authors whose names contain this text.")
 ROWS: Final = parameters.make_integer_parameter(
     "limit", 50, minimum=1, maximum=200, description="The maximum number of rows to return."
 )

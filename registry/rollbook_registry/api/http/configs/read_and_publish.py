@@ -36,7 +36,7 @@ from rollbook_common.net.http_fast_path import FastPathRequest
 from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.declarations import parameters, schemas
 from rollbook_registry.api.declarations.api_request import ApiRequest, decode_json_body
-from rollbook_registry.api.declarations.parameters import split_names
+from rollbook_registry.api.declarations.parameters import make_text_parameter, split_names
 from rollbook_registry.api.declarations.route_types import (
     HttpReply,
     ImmediateHandler,
@@ -153,12 +153,6 @@ class WrittenConfigs(msgspec.Struct, kw_only=True):
     configs: list[ConfigInfo]
 
 
-def _make_filter_parameter(name: str, description: str) -> RouteParameter[str]:
-    return RouteParameter(
-        name=name, description=description, schema={"type": "string"}, parse_value=str, default=""
-    )
-
-
 def _make_pattern_parameter(name: str, description: str, max_name_length: int) -> RouteParameter[str]:
     return RouteParameter(
         name=name,
@@ -178,26 +172,24 @@ SEARCH: Final = _make_pattern_parameter(
 GROUP_PATTERN: Final = _make_pattern_parameter(
     "group", "Filters by group. `*` matches any sequence of characters.", MAX_NAMESPACE_LENGTH
 )
-TYPES: Final = _make_filter_parameter(
+TYPES: Final = make_text_parameter(
     "type", f"Filters by a comma-separated list of types. Valid types are {', '.join(CONFIG_TYPES)}."
 )
-TAG_FILTER: Final = _make_filter_parameter(
+TAG_FILTER: Final = make_text_parameter(
     "tags", "Returns only configurations that have all of these comma-separated tags."
 )
-APP_FILTER: Final = _make_filter_parameter("app", "Filters by application.")
-SOURCE_FILTER: Final = _make_filter_parameter(
+APP_FILTER: Final = make_text_parameter("app", "Filters by application.")
+SOURCE_FILTER: Final = make_text_parameter(
     "source", "Filters by a prefix of the source, such as `configmap shop/`."
 )
-CONTAINED_TEXT: Final = _make_filter_parameter(
-    "text", "Filters by a case-sensitive substring of the content."
-)
+CONTAINED_TEXT: Final = make_text_parameter("text", "Filters by a case-sensitive substring of the content.")
 GRAY_FILTER: Final = parameters.make_boolean_parameter(
     "gray",
     "Lists the configurations that have a gray release, including those without a regular version. Each "
     "item describes the matching gray release with the highest precedence. Fails with 503 if a "
     "configuration with a matching name is corrupted, because the list could be incomplete.",
 )
-AFTER: Final = _make_filter_parameter("after", "The `next` value from the previous page.")
+AFTER: Final = make_text_parameter("after", "The `next` value from the previous page.")
 FORCE: Final = parameters.make_boolean_parameter(
     "force",
     "Deletes the configuration even if it is managed by a ConfigMap or a bridge. If its source still exists, "

@@ -12,6 +12,7 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_registry.api.declarations.route_types import JSON, HttpReply
+from rollbook_registry.api.nacos.http.configs import pagination
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import Parameters
 from rollbook_registry.api.nacos.http.response_formats import V1, RequestContext, encode_json
@@ -109,12 +110,9 @@ def make_page(items: Sequence[object], parameters: Parameters) -> dict[str, Any]
     size = max(1, parameters.get_integer("pageSize", 10))
     number = parameters.get_integer("pageNo", 1)
     start = max(0, (number - 1) * size)
-    return {
-        "totalCount": len(items),
-        "pageNumber": number,
-        "pagesAvailable": -(-len(items) // size),
-        "pageItems": items[start : start + size],
-    }
+    return pagination.make_page(
+        len(items), pagination.RequestedPage(number, size), items[start : start + size]
+    )
 
 
 @contextlib.contextmanager
