@@ -81,7 +81,7 @@ class CheckSchedule[K: Hashable]:
     def take_due_checks(self, *, now: float, limit: int) -> list[DueCheck[K]]:
         """Return up to ``limit`` due checks. Each stays in progress until :meth:`reschedule_check`."""
         due: list[DueCheck[K]] = []
-        while len(due) < limit and self._find_next_due() is not None and self._heap[0][0] <= now:
+        while len(due) < limit and self.next_due_at() is not None and self._heap[0][0] <= now:
             at, _, key = heapq.heappop(self._heap)
             self._scheduled[key].in_progress = True
             due.append(DueCheck(key, at))
@@ -104,9 +104,6 @@ class CheckSchedule[K: Hashable]:
         return missed
 
     def next_due_at(self) -> float | None:
-        return self._find_next_due()
-
-    def _find_next_due(self) -> float | None:
         heap = self._heap
         while heap:
             at, number, key = heap[0]
