@@ -471,7 +471,6 @@ class Replication:
     async def ask_subscribers(
         self, key: ServiceKey, *, limit: int, timeout: float
     ) -> dict[int, SubscriberReport | None]:
-        """Ask the other replicas for a service's subscribers."""
         namespace, group, service = key
         return await self._ask_replicas(
             lambda n: SubscribersRequest(n=n, namespace=namespace, group=group, service=service, limit=limit),
@@ -490,19 +489,15 @@ class Replication:
         return await self._ask_replicas(lambda n: UsageRequest(n=n, question=question), msgspec.Raw, timeout)
 
     async def ask_deliveries(self, *, timeout: float) -> dict[int, PodDeliveries | None]:
-        """Ask the other replicas about their pods' files."""
         return await self._ask_replicas(lambda n: DeliveriesRequest(n=n), PodDeliveries, timeout)
 
     async def ask_pod_health(self, uids: list[str], *, timeout: float) -> dict[int, PodHealthReport | None]:
-        """Ask the other replicas about the health of pods."""
         return await self._ask_replicas(lambda n: PodHealthRequest(n=n, uids=uids), PodHealthReport, timeout)
 
     async def ask_nacos_clients(self, *, timeout: float) -> dict[int, NacosClientReport | None]:
-        """Ask the other replicas about their Nacos clients."""
         return await self._ask_replicas(lambda n: NacosClientsRequest(n=n), NacosClientReport, timeout)
 
     async def ask_rejections(self, *, timeout: float) -> dict[int, RejectionReport | None]:
-        """Ask the other replicas about their rejections."""
         return await self._ask_replicas(lambda n: RejectionsRequest(n=n), RejectionReport, timeout)
 
     async def ask_notification_failures(self, *, timeout: float) -> dict[int, str | None]:
@@ -510,7 +505,6 @@ class Replication:
         return await self._ask_replicas(lambda n: NotifierRequest(n=n), str, timeout)
 
     async def ask_sidecars(self, *, timeout: float) -> dict[int, SidecarCounts | None]:
-        """Ask the other replicas to count their sidecars."""
         return await self._ask_replicas(lambda n: SidecarsRequest(n=n), SidecarCounts, timeout)
 
     async def _ask_replicas[R](

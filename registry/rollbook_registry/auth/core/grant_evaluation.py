@@ -251,7 +251,6 @@ class RoleBasedAccess[Key: tuple[str, str, str]]:
         return self.can_access(identity, key, READ)
 
     def list_grants(self, identity: ClientIdentity) -> tuple[EffectiveGrant, ...]:
-        """Return all the grants that apply to an identity."""
         return self._find_rights(identity).grants
 
     def make_namespace_filter(self, identity: ClientIdentity, access: str) -> Callable[[str], bool]:

@@ -242,8 +242,6 @@ async def _serve_store_client(
 
 
 class _Connection:
-    """A client's connection to the registry."""
-
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer

@@ -153,7 +153,6 @@ class Batcher:
             yield self._take_batch(end)
 
     def finish(self) -> Step:
-        """Return the last batch."""
         return self._take_batch(len(self._steps))
 
     def _take_batch(self, end: int) -> Step:

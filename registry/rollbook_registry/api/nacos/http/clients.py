@@ -53,7 +53,6 @@ class ClientHandlers:
         return HttpReply(200, b"success", content_type=TEXT)
 
     async def count_clients(self) -> dict[str, int]:
-        """Return the client counts for the Nacos metrics endpoint."""
         ids = await self.list_client_ids()
         persistent = sum(id_.endswith(PERSISTENT_SUFFIX) for id_ in ids)
         connections = sum(1 for _ in self._context.iter_clients())
